@@ -6,7 +6,7 @@ use std::{
 };
 
 use pflex_common::{
-    mdm::{Connection, MdmClient, MdmError, Patience, RequestId},
+    mdm::{CallTimeouts, Connection, MdmClient, MdmError, RequestId},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -28,18 +28,18 @@ use crate::{
 /// Default command timeout: longer than a Raft election plus one lost attempt, yet tolerable interactively.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for each MDM in a stale read, so that a dead one does not delay the next.
-const ONE_MEMBER: Duration = Duration::from_millis(1_500);
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Timeout of one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
-const DRY_RUN_ATTEMPT: Duration = Duration::from_secs(10);
+const DRY_RUN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum response size: the limit of gRPC's length field. Lists are not paginated and are bounded by the cluster's
 /// limits (half a million volumes, thousands of pools with thousands of PGs each); the default of 4 MiB holds only
 /// 55,000 volumes.
-pub(crate) const MOST_ANSWER_BYTES: usize = u32::MAX as usize;
+pub(crate) const MAX_RESPONSE_BYTES: usize = u32::MAX as usize;
 
 /// Maximum characters in a caller's `user@host` name.
-const MAX_CALLER: usize = 128;
+const MAX_CALLER_CHARS: usize = 128;
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,7 +62,7 @@ fn caller() -> String {
     let user = variable("USER").or_else(|| variable("LOGNAME")).unwrap_or_else(|| "somebody".to_owned());
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = format!("{user}@{}", host.trim());
-    name.chars().filter(|c| !c.is_control()).take(MAX_CALLER).collect()
+    name.chars().filter(|c| !c.is_control()).take(MAX_CALLER_CHARS).collect()
 }
 
 /// The MDM connection, timeout and credentials that every subcommand uses.
@@ -89,7 +89,7 @@ impl Session {
     }
 
     /// Creates a session for `members`, pinned to their cluster id if they have one.
-    pub(crate) fn with(members: Members, timeout: Duration, trace: Trace, tls: &TlsContext) -> Self {
+    pub(crate) fn for_members(members: Members, timeout: Duration, trace: Trace, tls: &TlsContext) -> Self {
         let session = Self::new(members.mdm, timeout, trace, tls);
         if let Some(cluster) = members.cluster {
             session.mdm.set_cluster(cluster);
@@ -112,7 +112,7 @@ impl Session {
 
     /// Returns the same session with another timeout.
     #[must_use]
-    pub(crate) fn within(&self, timeout: Duration) -> Self {
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
@@ -136,7 +136,7 @@ impl Session {
         if login.next_lookup.is_some_and(|next| started < next) {
             return Ok(());
         }
-        let token = logins::token(&self.mdm, self.patience()).await?;
+        let token = logins::token(&self.mdm, self.call_timeouts()).await?;
         if token.is_some() && token != login.token {
             self.mdm.set_token(token.as_ref()).await;
         }
@@ -159,7 +159,7 @@ impl Session {
         self.log_in().await?;
         match freshness {
             Freshness::Linearizable => {
-                self.mdm.read(self.patience(), call).await.map_err(|error| self.failure(what, "", error))
+                self.mdm.read(self.call_timeouts(), call).await.map_err(|error| self.failure(what, "", error))
             }
             Freshness::Stale => self.read_any(what, call).await,
         }
@@ -174,8 +174,8 @@ impl Session {
     {
         self.log_in().await?;
         let outcome = match self.is_dry_run {
-            true => self.mdm.read(self.patience(), |connection| call(connection, RequestId::default())).await,
-            false => self.mdm.write(self.patience(), call).await,
+            true => self.mdm.read(self.call_timeouts(), |connection| call(connection, RequestId::default())).await,
+            false => self.mdm.write(self.call_timeouts(), call).await,
         };
         outcome.map_err(|error| self.failure(what, "; nothing was changed", error))
     }
@@ -189,7 +189,7 @@ impl Session {
         let members = self.mdm.members().len();
         let mut silent = false;
         // A second round with more time, for a long list.
-        for one in [ONE_MEMBER, self.timeout / u32::try_from(members.max(1)).unwrap_or(u32::MAX)] {
+        for one in [MEMBER_TIMEOUT, self.timeout / u32::try_from(members.max(1)).unwrap_or(u32::MAX)] {
             for _ in 0..members {
                 let (endpoint, connection) = self.mdm.any_member();
                 match tokio::time::timeout(one.min(self.timeout), call(connection)).await {
@@ -211,9 +211,9 @@ impl Session {
         }
     }
 
-    pub(crate) const fn patience(&self) -> Patience {
-        let usual = Patience::within(self.timeout);
-        if self.is_dry_run { Patience { attempt: DRY_RUN_ATTEMPT, ..usual } } else { usual }
+    pub(crate) const fn call_timeouts(&self) -> CallTimeouts {
+        let usual = CallTimeouts::within(self.timeout);
+        if self.is_dry_run { CallTimeouts { attempt: DRY_RUN_ATTEMPT_TIMEOUT, ..usual } } else { usual }
     }
 
     /// Converts an MDM error. `assurance` is appended when the request was certainly not executed.
@@ -265,9 +265,9 @@ macro_rules! ask {
         let request = $request;
         $session
             .read($what, $freshness, |connection| {
-                let request = $session.trace().carry(request.clone());
+                let request = $session.trace().attach(request.clone());
                 let client = $client::with_origin(connection, $session.origin());
-                async move { client.max_decoding_message_size($crate::client::MOST_ANSWER_BYTES).$method(request).await }
+                async move { client.max_decoding_message_size($crate::client::MAX_RESPONSE_BYTES).$method(request).await }
             })
             .await
     }};
@@ -282,7 +282,7 @@ macro_rules! change {
             .write($what, |connection, id| {
                 let mut request = request.clone();
                 request.request = Some(id);
-                let request = $session.trace().carry(request);
+                let request = $session.trace().attach(request);
                 let mut client = $client::with_origin(connection, $session.origin());
                 async move { client.$method(request).await }
             })
@@ -309,7 +309,7 @@ mod tests {
 
     use super::*;
 
-    fn exit(error: MdmError) -> Exit {
+    fn exit_status(error: MdmError) -> Exit {
         Session::new(vec![], Duration::from_secs(5), Trace::new(1, 1), &TlsContext::plaintext())
             .failure("create volume demo", "", error)
             .exit()
@@ -318,23 +318,23 @@ mod tests {
     #[test]
     fn without_a_leader_the_status_is_6_and_without_an_answer_7() {
         let waited = Duration::from_secs(5);
-        assert_eq!(exit(MdmError::NoLeader { members: "a:1".into(), waited, last: None }), Exit::Unreachable);
+        assert_eq!(exit_status(MdmError::NoLeader { members: "a:1".into(), waited, last: None }), Exit::Unreachable);
         let silent = Box::new(Status::deadline_exceeded("a:1 did not answer"));
-        assert_eq!(exit(MdmError::Unknown { waited, last: silent }), Exit::TimedOut);
+        assert_eq!(exit_status(MdmError::Unknown { waited, last: silent }), Exit::TimedOut);
         let lost = Box::new(status(Reason::NoQuorum, "1 of 3 members answer"));
-        assert_eq!(exit(MdmError::Unknown { waited, last: lost }), Exit::Unreachable);
-        assert_eq!(exit(MdmError::Refused(Box::new(status(Reason::InUse, "mapped")))), Exit::Conflict);
+        assert_eq!(exit_status(MdmError::Unknown { waited, last: lost }), Exit::Unreachable);
+        assert_eq!(exit_status(MdmError::Refused(Box::new(status(Reason::InUse, "mapped")))), Exit::Conflict);
     }
 
     /// A mock MDM that answers every admin request with the maximum number of volumes.
     #[derive(Clone)]
-    struct Full(&'static [u8]);
+    struct MaxVolumesMdm(&'static [u8]);
 
-    impl tonic::server::NamedService for Full {
+    impl tonic::server::NamedService for MaxVolumesMdm {
         const NAME: &'static str = "pflex.v1.Admin";
     }
 
-    impl Service<http::Request<Body>> for Full {
+    impl Service<http::Request<Body>> for MaxVolumesMdm {
         type Response = http::Response<Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
@@ -345,7 +345,7 @@ mod tests {
 
         fn call(&mut self, _: http::Request<Body>) -> Self::Future {
             let message = futures::stream::iter([Ok(self.0)]);
-            let body = Body::new(EncodeBody::new_server(Verbatim, message, None, Default::default(), None));
+            let body = Body::new(EncodeBody::new_server(PreEncodedCodec, message, None, Default::default(), None));
             Box::pin(async {
                 Ok(http::Response::builder().header("content-type", "application/grpc").body(body).unwrap())
             })
@@ -353,9 +353,9 @@ mod tests {
     }
 
     /// Sends a message that was encoded beforehand. Encoding this one takes seconds, in which no ping would be answered.
-    struct Verbatim;
+    struct PreEncodedCodec;
 
-    impl Encoder for Verbatim {
+    impl Encoder for PreEncodedCodec {
         type Item = &'static [u8];
         type Error = Status;
 
@@ -366,12 +366,12 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_list_of_as_many_volumes_as_there_can_be_is_taken() {
+    async fn the_largest_volume_list_is_accepted() {
         let volume = |id| Volume { id, name: format!("{id:063}"), size_bytes: 1 << 50, ..Volume::default() };
         let reply = ListVolumesReply { volumes: (0..524_288).map(volume).collect() }.encode_to_vec();
         let listener = pflex_common::net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let server = tonic::transport::Server::builder().add_service(Full(reply.leak()));
+        let server = tonic::transport::Server::builder().add_service(MaxVolumesMdm(reply.leak()));
         tokio::spawn(server.serve_with_incoming(pflex_common::net::incoming(listener, &TlsContext::plaintext())));
         let patience = Duration::from_secs(60);
         let session =

@@ -24,7 +24,7 @@ pub(crate) struct ConfirmArgs {
 
 /// Asks for confirmation, then runs `change`. Returns `None` after a successful dry run. `action` describes the operation
 /// ("remove volume demo and its data"), and `name` must be typed.
-pub(crate) async fn confirmed<T>(
+pub(crate) async fn run_confirmed<T>(
     session: &Session,
     args: ConfirmArgs,
     action: &str,
@@ -33,9 +33,9 @@ pub(crate) async fn confirmed<T>(
 ) -> Result<Option<T>, Failure> {
     if args.dry_run {
         dry_run(session, change).await?;
-        return confirm_to(args, action, name).map(|_| None);
+        return confirm_local(args, action, name).map(|_| None);
     }
-    confirm_to(args, action, name)?;
+    confirm_local(args, action, name)?;
     change(session).await.map(Some)
 }
 
@@ -49,7 +49,7 @@ pub(crate) async fn dry_run<T>(
     // An older follower would not redirect a dry run to the leader.
     ask!(session, "find the leader", Freshness::Linearizable, AdminClient.list_domains(ListRequest::default()))?;
     match change(&session.dry_run()).await {
-        Err(failure) if failure.is_of_an_unknown_method() => {
+        Err(failure) if failure.is_unimplemented() => {
             eprintln!("warning: not all checks were run: {failure}");
             Ok(())
         }
@@ -57,8 +57,8 @@ pub(crate) async fn dry_run<T>(
     }
 }
 
-/// Returns whether to go on with a change on this host. The caller has run its checks; see [`confirmed`] for the arguments.
-pub(crate) fn confirm_to(args: ConfirmArgs, action: &str, name: &str) -> Result<bool, Failure> {
+/// Returns whether to go on with a change on this host. The caller has run its checks; see [`run_confirmed`] for the arguments.
+pub(crate) fn confirm_local(args: ConfirmArgs, action: &str, name: &str) -> Result<bool, Failure> {
     if args.dry_run {
         eprintln!("would {action}; nothing was done");
         return Ok(false);
@@ -75,11 +75,11 @@ pub(crate) fn confirm_to(args: ConfirmArgs, action: &str, name: &str) -> Result<
     }
     eprint!("{}", escape::lines(&format!("This will {action}. Type {name} to confirm: ")));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
-    answered(name, &mut io::stdin().lock())
+    read_confirmation(name, &mut io::stdin().lock())
 }
 
 /// Asks a yes/no question at the terminal; the default is no.
-pub(crate) fn ask_whether(question: &str) -> Result<bool, Failure> {
+pub(crate) fn ask_yes_no(question: &str) -> Result<bool, Failure> {
     eprint!("{} [y/N] ", escape::lines(question));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
     let mut line = String::new();
@@ -87,7 +87,7 @@ pub(crate) fn ask_whether(question: &str) -> Result<bool, Failure> {
     Ok(matches!(line.trim(), "y" | "Y" | "yes"))
 }
 
-fn answered(name: &str, input: &mut impl BufRead) -> Result<bool, Failure> {
+fn read_confirmation(name: &str, input: &mut impl BufRead) -> Result<bool, Failure> {
     let mut line = String::new();
     input.read_line(&mut line).map_err(|error| Failure::io("read the answer", error))?;
     if line.trim() == name {
@@ -102,15 +102,15 @@ mod tests {
 
     #[test]
     fn only_the_name_is_a_yes() {
-        assert!(answered("demo", &mut "demo\n".as_bytes()).unwrap());
+        assert!(read_confirmation("demo", &mut "demo\n".as_bytes()).unwrap());
         for no in ["", "y\n", "Demo\n", "demo2\n"] {
-            assert!(answered("demo", &mut no.as_bytes()).is_err(), "{no:?}");
+            assert!(read_confirmation("demo", &mut no.as_bytes()).is_err(), "{no:?}");
         }
     }
 
     #[test]
     fn scripts_are_not_asked_and_a_dry_run_goes_nowhere() {
-        assert!(confirm_to(ConfirmArgs { yes: true, dry_run: false }, "remove volume demo", "demo").unwrap());
-        assert!(!confirm_to(ConfirmArgs { yes: true, dry_run: true }, "remove volume demo", "demo").unwrap());
+        assert!(confirm_local(ConfirmArgs { yes: true, dry_run: false }, "remove volume demo", "demo").unwrap());
+        assert!(!confirm_local(ConfirmArgs { yes: true, dry_run: true }, "remove volume demo", "demo").unwrap());
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     target::Target,
 };
 
-const VARIABLE: &str = "PFLEX_CONSOLE";
+const CONSOLE_VARIABLE: &str = "PFLEX_CONSOLE";
 
 /// A client for the console of a session's cluster.
 pub(crate) struct Console {
@@ -29,11 +29,11 @@ pub(crate) struct Console {
 
 impl Console {
     /// Resolves the console's address without connecting; `flag` is the value of `--console`.
-    pub(crate) fn of(session: Session, flag: Option<String>, target: &Target) -> Result<Self, Failure> {
+    pub(crate) fn resolve(session: Session, flag: Option<String>, target: &Target) -> Result<Self, Failure> {
         let names_cluster = target.mdm.is_some() || target.context.is_some();
-        let address = match said(flag, names_cluster, || env::var(VARIABLE).ok()) {
+        let address = match explicit_address(flag, names_cluster, || env::var(CONSOLE_VARIABLE).ok()) {
             Some(address) => address,
-            None => address_of(&session.mdm().members())?,
+            None => discover_address(&session.mdm().members())?,
         };
         let client = ConsoleClient::new(&address, &target.cluster_ca()?, session.timeout())
             .map_err(|error| failure("find the console", error))?;
@@ -68,15 +68,19 @@ impl Console {
     }
 }
 
-fn said(flag: Option<String>, names_cluster: bool, variable: impl FnOnce() -> Option<String>) -> Option<String> {
+fn explicit_address(
+    flag: Option<String>,
+    names_cluster: bool,
+    variable: impl FnOnce() -> Option<String>,
+) -> Option<String> {
     flag.or_else(|| if names_cluster { None } else { variable().filter(|value| !value.is_empty()) })
 }
 
-fn address_of(mdm: &[Endpoint]) -> Result<String, Failure> {
+fn discover_address(mdm: &[Endpoint]) -> Result<String, Failure> {
     let file = context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let said = file.console_of(mdm).map(ToOwned::to_owned);
     said.or_else(|| local::console_of(mdm).map(|endpoint| format!("http://{endpoint}"))).ok_or_else(|| {
-        let remedy = format!("give --console https://HOST, set {VARIABLE}, or add `console` to the context");
+        let remedy = format!("give --console https://HOST, set {CONSOLE_VARIABLE}, or add `console` to the context");
         Failure::new(Exit::Usage, "the address of this cluster's console is unknown").remedy(remedy)
     })
 }
@@ -102,7 +106,7 @@ fn failure(what: &str, error: CallError) -> Failure {
             Exit::Unreachable,
             Some("use an address that the certificate names, and give its CA by PFLEX_TLS or SSL_CERT_FILE"),
         ),
-        CallError::NoConsole(_) => (Exit::Failed, Some("check the address")),
+        CallError::NotAConsole(_) => (Exit::Failed, Some("check the address")),
     };
     let failure = Failure::new(exit, format!("{what}: {error}"));
     let failure = if let Some(remedy) = remedy { failure.remedy(remedy) } else { failure };
@@ -114,14 +118,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_variable_is_of_the_default_cluster_only() {
+    fn the_variable_applies_only_to_the_default_cluster() {
         let of = |flag: Option<&str>, names_cluster| {
-            said(flag.map(str::to_owned), names_cluster, || Some("https://default".to_owned()))
+            explicit_address(flag.map(str::to_owned), names_cluster, || Some("https://default".to_owned()))
         };
         assert_eq!(of(None, false).as_deref(), Some("https://default"));
         assert_eq!(of(None, true), None);
         assert_eq!(of(Some("https://a"), true).as_deref(), Some("https://a"));
-        assert_eq!(said(None, false, || Some(String::new())), None);
+        assert_eq!(explicit_address(None, false, || Some(String::new())), None);
     }
 
     #[test]

@@ -54,14 +54,14 @@ struct Context {
 
 /// The values of `--mdm` and `--context`.
 #[derive(Default, Debug)]
-pub(crate) struct Wishes {
+pub(crate) struct ClusterFlags {
     pub(crate) mdm: Option<String>,
     pub(crate) context: Option<String>,
 }
 
 /// Resolves the MDM addresses. `variable` reads the environment; `load` reads the context file, only if needed.
 pub(crate) fn resolve(
-    flags: &Wishes,
+    flags: &ClusterFlags,
     variable: impl Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ContextFile, Failure>,
 ) -> Result<Vec<Endpoint>, Failure> {
@@ -87,8 +87,8 @@ pub(crate) fn resolve(
 
 /// Returns the CA certificate directory of the selected context or, if MDMs are given explicitly, of any context that
 /// lists one of them.
-pub(crate) fn tls(
-    flags: &Wishes,
+pub(crate) fn ca_dir(
+    flags: &ClusterFlags,
     variable: impl Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ContextFile, Failure>,
 ) -> Option<PathBuf> {
@@ -103,8 +103,8 @@ pub(crate) fn tls(
 
 /// Returns a hint naming the current context and its alternatives, if the context file selected the cluster and has
 /// other clusters too.
-pub(crate) fn chosen(
-    flags: &Wishes,
+pub(crate) fn current_context_hint(
+    flags: &ClusterFlags,
     variable: impl Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ContextFile, Failure>,
 ) -> Option<String> {
@@ -204,7 +204,7 @@ impl ContextFile {
 
     /// Sets or clears the CA directory of every context that lists one of these MDMs. When setting it, creates a
     /// context if none matches.
-    pub(crate) fn trust(&mut self, mdm: &[Endpoint], tls: Option<&Path>) {
+    pub(crate) fn set_ca_dir(&mut self, mdm: &[Endpoint], tls: Option<&Path>) {
         let mut is_known = false;
         for context in self.contexts.values_mut().filter(|context| context.mdm.iter().any(|one| mdm.contains(one))) {
             context.tls = tls.map(Path::to_owned);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     fn resolved(mdm: Option<&str>, context: Option<&str>, variables: &[(&str, &str)]) -> Result<String, Exit> {
-        let flags = Wishes { mdm: mdm.map(Into::into), context: context.map(Into::into) };
+        let flags = ClusterFlags { mdm: mdm.map(Into::into), context: context.map(Into::into) };
         let variable =
             |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
         resolve(&flags, variable, || Ok(file()))
@@ -307,11 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_resolved_is_refused() {
+    fn an_unresolvable_cluster_is_an_error() {
         assert_eq!(resolved(Some("nonsense"), None, &[]), Err(Exit::Usage));
         assert_eq!(resolved(Some(" , "), None, &[]), Err(Exit::Usage));
         assert_eq!(resolved(None, Some("nowhere"), &[]), Err(Exit::NotFound));
-        let empty = resolve(&Wishes::default(), |_| None, || Ok(ContextFile::default())).unwrap_err();
+        let empty = resolve(&ClusterFlags::default(), |_| None, || Ok(ContextFile::default())).unwrap_err();
         assert_eq!(empty.exit(), Exit::Usage);
     }
 
@@ -343,18 +343,18 @@ mod tests {
     fn without_the_current_context_there_is_none_and_the_others_are_named() {
         let mut file = file();
         file.retain(|name, _| name != LOCAL);
-        let refused = resolve(&Wishes::default(), |_| None, || Ok(file.clone())).unwrap_err();
+        let refused = resolve(&ClusterFlags::default(), |_| None, || Ok(file.clone())).unwrap_err();
         assert_eq!(refused.exit(), Exit::Usage);
         assert!(refused.to_string().contains("--context (one of prod)"), "{refused}");
         assert!(file.members(LOCAL).unwrap_err().to_string().contains("one of prod"));
     }
 
     #[test]
-    fn the_current_context_is_told_only_where_it_decides_and_there_are_others() {
+    fn the_context_hint_appears_only_if_there_are_alternatives() {
         let told = |file: ContextFile, variables: &[(&str, &str)]| {
             let variable =
                 |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
-            chosen(&Wishes::default(), variable, || Ok(file))
+            current_context_hint(&ClusterFlags::default(), variable, || Ok(file))
         };
         assert_eq!(told(file(), &[]).unwrap(), "the current context is local; others for --context: prod");
         assert_eq!(told(file(), &[("PFLEX_MDM", "e:1")]), None);
@@ -365,20 +365,20 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_is_trusted_is_known_however_the_mdms_are_named() {
+    fn the_ca_is_found_however_the_mdms_are_selected() {
         let (mut file, dir) = (ContextFile::default(), Path::new("/a"));
         file.insert("prod", members("a:1,b:1"));
-        file.trust(&members("b:1"), Some(dir));
+        file.set_ca_dir(&members("b:1"), Some(dir));
         let tls = |file: &ContextFile, mdm: &str| {
-            let wishes = Wishes { mdm: Some(mdm.to_owned()), context: None };
-            super::tls(&wishes, |_| None, || Ok(file.clone()))
+            let wishes = ClusterFlags { mdm: Some(mdm.to_owned()), context: None };
+            super::ca_dir(&wishes, |_| None, || Ok(file.clone()))
         };
         assert_eq!((tls(&file, "a:1").as_deref(), tls(&file, "c:1")), (Some(dir), None));
-        file.trust(&members("b:1"), None);
+        file.set_ca_dir(&members("b:1"), None);
         assert_eq!(tls(&file, "a:1"), None);
         // A cluster without a context gets one, under a name that is not in use.
         file.insert("c", members("c:9"));
-        file.trust(&members("c:1,d:1"), Some(dir));
+        file.set_ca_dir(&members("c:1,d:1"), Some(dir));
         assert_eq!((tls(&file, "d:1").as_deref(), tls(&file, "c:9")), (Some(dir), None));
         assert_eq!(file.names(|_, _| true), ["c", "c:1", "prod"]);
         assert_eq!(file.current, None, "commands go where they went");

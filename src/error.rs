@@ -56,7 +56,7 @@ impl Failure {
 
     /// Appends further advice.
     #[must_use]
-    pub(crate) fn also(mut self, remedy: Option<String>) -> Self {
+    pub(crate) fn add_remedy(mut self, remedy: Option<String>) -> Self {
         self.remedy = match (self.remedy, remedy) {
             (Some(first), Some(more)) => Some(format!("{first}; {more}")),
             (first, more) => first.or(more),
@@ -81,7 +81,7 @@ impl Failure {
             io::ErrorKind::NotFound => (Exit::NotFound, None),
             _ => (Exit::Failed, None),
         };
-        let mut failure = Self::new(exit, format!("{what}: {}", plain(&error)));
+        let mut failure = Self::new(exit, format!("{what}: {}", os_error_text(&error)));
         failure.remedy = remedy.map(ToOwned::to_owned);
         failure.cause(error)
     }
@@ -89,12 +89,12 @@ impl Failure {
     /// Converts an MDM's error status. `what` names the action and the object: "create volume demo".
     pub(crate) fn status(what: impl fmt::Display, status: Status) -> Self {
         let (exit, remedy) = match status::reason(&status) {
-            Some(reason) => by_reason(reason),
-            None => by_code(status.code()),
+            Some(reason) => classify_reason(reason),
+            None => classify_code(status.code()),
         };
         let what = what.to_string();
         let why = if status.message().is_empty() { status.code().description() } else { status.message() };
-        let mut failure = Self::new(exit, format!("{what}: {}", unrepeated(&what, why)));
+        let mut failure = Self::new(exit, format!("{what}: {}", strip_repeated_object(&what, why)));
         // Prefer the MDM's own, more specific advice.
         failure.remedy = remedy.filter(|_| !why.contains("; ")).map(ToOwned::to_owned);
         failure.cause(status)
@@ -105,7 +105,7 @@ impl Failure {
     }
 
     /// Whether the request failed because the MDM's release does not implement it.
-    pub(crate) fn is_of_an_unknown_method(&self) -> bool {
+    pub(crate) fn is_unimplemented(&self) -> bool {
         let status = self.cause.as_ref().and_then(|cause| cause.downcast_ref::<Status>());
         status.is_some_and(|status| status.code() == Code::Unimplemented)
     }
@@ -126,7 +126,7 @@ impl From<CertificateError> for Failure {
     fn from(error: CertificateError) -> Self {
         match error {
             CertificateError::Io(what, error) => Self::io(what, error),
-            CertificateError::Key(..) | CertificateError::Unwritten(_) => Self::new(Exit::Failed, error.to_string()),
+            CertificateError::Key(..) | CertificateError::Write(_) => Self::new(Exit::Failed, error.to_string()),
         }
     }
 }
@@ -142,7 +142,7 @@ impl fmt::Display for Failure {
 }
 
 /// Strips the object from `why` if `what` already names it, as in "create volume demo" and "volume demo: no space".
-fn unrepeated<'a>(what: &str, why: &'a str) -> &'a str {
+fn strip_repeated_object<'a>(what: &str, why: &'a str) -> &'a str {
     match why.split_once(": ") {
         Some((object, rest)) if what.ends_with(object) => rest,
         _ => why,
@@ -150,7 +150,7 @@ fn unrepeated<'a>(what: &str, why: &'a str) -> &'a str {
 }
 
 /// Returns the exit status and advice for an MDM error reason.
-fn by_reason(reason: Reason) -> (Exit, Option<&'static str>) {
+fn classify_reason(reason: Reason) -> (Exit, Option<&'static str>) {
     match reason {
         Reason::NotLeader | Reason::NoQuorum | Reason::Behind | Reason::Removed => {
             (Exit::Unreachable, Some("start a majority of the MDMs; `pflex cluster status --stale` shows their state"))
@@ -188,7 +188,7 @@ fn by_reason(reason: Reason) -> (Exit, Option<&'static str>) {
 }
 
 /// Returns the exit status and advice for a status without a pflex reason, as from the transport or a proxy.
-fn by_code(code: Code) -> (Exit, Option<&'static str>) {
+fn classify_code(code: Code) -> (Exit, Option<&'static str>) {
     match code {
         Code::Ok => (Exit::Done, None),
         Code::InvalidArgument => (Exit::Usage, None),
@@ -208,7 +208,7 @@ fn by_code(code: Code) -> (Exit, Option<&'static str>) {
 }
 
 /// Returns the OS error's text without the "(os error 28)" suffix.
-fn plain(error: &io::Error) -> String {
+fn os_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()
 }
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_status_goes_by_its_code() {
+    fn a_status_without_a_reason_is_classified_by_its_code() {
         for (code, exit) in
             [(Code::Unavailable, 6), (Code::DeadlineExceeded, 7), (Code::Cancelled, 7), (Code::Unauthenticated, 5)]
         {

@@ -12,7 +12,7 @@ use std::{env, path::PathBuf};
 use pflex_common::{
     clock::wall_ms,
     durable,
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::Endpoint,
 };
 use pflex_proto::{
@@ -29,11 +29,11 @@ use crate::{
 };
 
 /// A token with less lifetime left is renewed, because it might expire in flight.
-const SOON_MS: u64 = 30_000;
-const VARIABLE: &str = "PFLEX_TOKEN";
+const RENEW_MARGIN_MS: u64 = 30_000;
+const TOKEN_VARIABLE: &str = "PFLEX_TOKEN";
 
 #[derive(Serialize, Deserialize, Default)]
-struct File {
+struct LoginsFile {
     #[serde(default)]
     logins: Vec<Login>,
     /// Logins used only for calls to the console.
@@ -42,11 +42,11 @@ struct File {
 }
 
 /// The outcome of renewing a login.
-enum Renewed {
+enum RenewOutcome {
     /// The token needs no renewal yet.
-    Good,
-    Newer(Login),
-    Ended,
+    StillValid,
+    Renewed(Login),
+    Expired,
     /// Renewal failed without showing whether the login is still valid.
     Unknown,
 }
@@ -68,42 +68,42 @@ impl Login {
         Self { user, mdm, access_token, access_until_ms: wall_ms().saturating_add(access_ms), refresh_token }
     }
 
-    fn is_of(&self, mdm: &[Endpoint]) -> bool {
+    fn matches_cluster(&self, mdm: &[Endpoint]) -> bool {
         self.mdm.iter().any(|member| mdm.contains(member))
     }
 }
 
 /// Returns the bearer token for these MDMs, renewed if needed; `None` without a key or login.
-pub(crate) async fn token(mdm: &MdmClient, patience: Patience) -> Result<Option<Bearer>, Failure> {
-    if let Some(key) = env::var(VARIABLE).ok().filter(|key| !key.is_empty()) {
+pub(crate) async fn token(mdm: &MdmClient, patience: CallTimeouts) -> Result<Option<Bearer>, Failure> {
+    if let Some(key) = env::var(TOKEN_VARIABLE).ok().filter(|key| !key.is_empty()) {
         let key = crate::text_file::secret(&key)?
             .parse()
-            .map_err(|error| Failure::new(Exit::Usage, format!("{VARIABLE}: {error}")))?;
+            .map_err(|error| Failure::new(Exit::Usage, format!("{TOKEN_VARIABLE}: {error}")))?;
         return Ok(Some(key));
     }
     // Without a home directory there is no saved login, and the command may not need one.
     let Ok(members) = path().map(|_| mdm.members()) else { return Ok(None) };
     let Some(login) = find(&members)? else { return Ok(None) };
     match renew(mdm, patience, &login).await {
-        Renewed::Newer(newer) => {
+        RenewOutcome::Renewed(newer) => {
             let access = newer.access_token.parse().ok();
-            keep(newer)?;
+            store(newer)?;
             Ok(access)
         }
         // Continue without a token; if one is needed, the command's error says how to log in.
-        Renewed::Ended => {
+        RenewOutcome::Expired => {
             forget(&members)?;
             eprintln!("the login of {} has expired or was revoked", login.user);
             Ok(None)
         }
         // If renewal failed, the command itself will report the cause.
-        Renewed::Good | Renewed::Unknown => Ok(login.access_token.parse().ok()),
+        RenewOutcome::StillValid | RenewOutcome::Unknown => Ok(login.access_token.parse().ok()),
     }
 }
 
-async fn renew(mdm: &MdmClient, patience: Patience, login: &Login) -> Renewed {
-    if login.access_until_ms > wall_ms().saturating_add(SOON_MS) {
-        return Renewed::Good;
+async fn renew(mdm: &MdmClient, patience: CallTimeouts, login: &Login) -> RenewOutcome {
+    if login.access_until_ms > wall_ms().saturating_add(RENEW_MARGIN_MS) {
+        return RenewOutcome::StillValid;
     }
     let request = RefreshRequest { refresh_token: login.refresh_token.clone() };
     let refreshed = mdm.read(patience, |connection| {
@@ -113,27 +113,27 @@ async fn renew(mdm: &MdmClient, patience: Patience, login: &Login) -> Renewed {
     match refreshed.await {
         Ok(reply) => {
             let refresh_token = login.refresh_token.clone();
-            Renewed::Newer(Login { refresh_token, ..Login::new(&reply, login.mdm.clone()) })
+            RenewOutcome::Renewed(Login { refresh_token, ..Login::new(&reply, login.mdm.clone()) })
         }
-        Err(error) if error.reason() == Some(Reason::NotLoggedIn) => Renewed::Ended,
-        Err(_) => Renewed::Unknown,
+        Err(error) if error.reason() == Some(Reason::NotLoggedIn) => RenewOutcome::Expired,
+        Err(_) => RenewOutcome::Unknown,
     }
 }
 
 /// Returns a token for the console: the user's key or login, else a login that the cluster grants to the OS user who
 /// runs it.
 pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
-    let (mdm, patience) = (session.mdm(), session.patience());
+    let (mdm, patience) = (session.mdm(), session.call_timeouts());
     if let Some(token) = token(mdm, patience).await? {
         return Ok(token);
     }
     let members = mdm.members();
-    let known = load()?.console.into_iter().find(|login| login.is_of(&members));
+    let known = load()?.console.into_iter().find(|login| login.matches_cluster(&members));
     let mut login = match known {
         Some(login) => match renew(mdm, patience, &login).await {
-            Renewed::Good | Renewed::Unknown => return parsed(&login),
-            Renewed::Newer(newer) => Some(newer),
-            Renewed::Ended => None,
+            RenewOutcome::StillValid | RenewOutcome::Unknown => return parse_token(&login),
+            RenewOutcome::Renewed(newer) => Some(newer),
+            RenewOutcome::Expired => None,
         },
         None => None,
     };
@@ -145,7 +145,7 @@ pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
     let mut file = load()?;
     file.console.push(login.clone());
     save(&file)?;
-    parsed(&login)
+    parse_token(&login)
 }
 
 /// Logs in with a one-time code, which the cluster issues to the OS user who runs it, as `pflex up` does for the
@@ -161,24 +161,24 @@ async fn open_for_console(session: &Session, members: Vec<Endpoint>) -> Result<L
 /// Drops a login that the console rejected: another cluster may have the same address.
 pub(crate) fn forget_for_console(mdm: &[Endpoint]) -> Result<(), Failure> {
     let mut file = load()?;
-    file.console.retain(|login| !login.is_of(mdm));
+    file.console.retain(|login| !login.matches_cluster(mdm));
     save(&file)
 }
 
-fn parsed(login: &Login) -> Result<Bearer, Failure> {
+fn parse_token(login: &Login) -> Result<Bearer, Failure> {
     let damaged = |error| Failure::new(Exit::Failed, format!("the saved console login is invalid: {error}"));
     login.access_token.parse().map_err(damaged)
 }
 
 /// Returns the saved login for any of these MDMs.
 pub(crate) fn find(mdm: &[Endpoint]) -> Result<Option<Login>, Failure> {
-    Ok(load()?.logins.into_iter().find(|login| login.is_of(mdm)))
+    Ok(load()?.logins.into_iter().find(|login| login.matches_cluster(mdm)))
 }
 
 /// Stores a login, replacing the previous one for its cluster.
-pub(crate) fn keep(login: Login) -> Result<(), Failure> {
+pub(crate) fn store(login: Login) -> Result<(), Failure> {
     let mut file = load()?;
-    file.logins.retain(|other| !other.is_of(&login.mdm));
+    file.logins.retain(|other| !other.matches_cluster(&login.mdm));
     file.logins.push(login);
     save(&file)
 }
@@ -186,7 +186,7 @@ pub(crate) fn keep(login: Login) -> Result<(), Failure> {
 /// Forgets the login for these MDMs.
 pub(crate) fn forget(mdm: &[Endpoint]) -> Result<(), Failure> {
     let mut file = load()?;
-    file.logins.retain(|login| !login.is_of(mdm));
+    file.logins.retain(|login| !login.matches_cluster(mdm));
     save(&file)
 }
 
@@ -202,7 +202,7 @@ fn path() -> Result<PathBuf, Failure> {
     context::path().map(|path| path.with_file_name("logins.toml"))
 }
 
-fn load() -> Result<File, Failure> {
+fn load() -> Result<LoginsFile, Failure> {
     let path = path()?;
     let bytes = durable::read_if_exists(&path)
         .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?
@@ -213,7 +213,7 @@ fn load() -> Result<File, Failure> {
     })
 }
 
-fn save(file: &File) -> Result<(), Failure> {
+fn save(file: &LoginsFile) -> Result<(), Failure> {
     let path = path()?;
     let io = |error: durable::DurableError| Failure::io(&error, error.io().kind().into()).cause(error);
     if let Some(parent) = path.parent() {

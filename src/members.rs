@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use crate::context;
 
 /// Maximum cached clusters; the least recently updated is dropped.
-const MOST: usize = 64;
+const MAX_CLUSTERS: usize = 64;
 
 #[derive(Serialize, Deserialize, Default, PartialEq, Eq, Clone, Debug)]
-struct Heard {
+struct MdmCache {
     #[serde(default)]
     clusters: Vec<Cluster>,
 }
@@ -36,7 +36,7 @@ pub(crate) struct Members {
     pub(crate) cluster: Option<ClusterId>,
 }
 
-impl Heard {
+impl MdmCache {
     /// Returns `named`, followed by the other cached MDMs of the same cluster.
     fn complete(&self, named: Vec<Endpoint>) -> Members {
         let known = self.clusters.iter().find(|cluster| cluster.mdm.iter().any(|member| named.contains(member)));
@@ -46,10 +46,10 @@ impl Heard {
         Members { mdm: named.into_iter().chain(others).collect(), cluster }
     }
 
-    fn hear(&mut self, id: ClusterId, members: Vec<Endpoint>) {
+    fn record(&mut self, id: ClusterId, members: Vec<Endpoint>) {
         self.forget(&members);
         self.clusters.insert(0, Cluster { id, mdm: members });
-        self.clusters.truncate(MOST);
+        self.clusters.truncate(MAX_CLUSTERS);
     }
 
     fn forget(&mut self, members: &[Endpoint]) {
@@ -61,13 +61,13 @@ fn path() -> Option<PathBuf> {
     Some(context::path().ok()?.with_file_name("members.toml"))
 }
 
-fn load() -> Heard {
+fn load() -> MdmCache {
     let text = path().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
     toml::from_str(&text).unwrap_or_default()
 }
 
-fn save(heard: &Heard) {
-    let text = toml::to_string(heard).expect("the cache serializes to TOML");
+fn save(cache: &MdmCache) {
+    let text = toml::to_string(cache).expect("the cache serializes to TOML");
     if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists)) {
         // Best effort: without the cache, the next command uses only its context.
         let _ = durable::replace(&path, text.as_bytes());
@@ -81,28 +81,28 @@ pub(crate) fn complete(named: Vec<Endpoint>) -> Members {
 
 /// Caches the member list reported by a leader.
 pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
-    let mut heard = load();
-    if members.is_empty() || heard.clusters.iter().any(|cluster| cluster.id == id && cluster.mdm == members) {
+    let mut cache = load();
+    if members.is_empty() || cache.clusters.iter().any(|cluster| cluster.id == id && cluster.mdm == members) {
         return;
     }
-    heard.hear(id, members);
-    save(&heard);
+    cache.record(id, members);
+    save(&cache);
 }
 
 /// Drops cached clusters with any of these addresses, after a cluster id mismatch.
 pub(crate) fn forget(members: &[Endpoint]) {
-    let mut heard = load();
-    heard.forget(members);
-    save(&heard);
+    let mut cache = load();
+    cache.forget(members);
+    save(&cache);
 }
 
 /// These addresses belong to cluster `id` now; any other cluster that had one of them is forgotten.
 pub(crate) fn forget_others(id: ClusterId, members: &[Endpoint]) {
-    let mut heard = load();
-    let before = heard.clusters.len();
-    heard.clusters.retain(|cluster| cluster.id == id || !cluster.mdm.iter().any(|member| members.contains(member)));
-    if heard.clusters.len() < before {
-        save(&heard);
+    let mut cache = load();
+    let before = cache.clusters.len();
+    cache.clusters.retain(|cluster| cluster.id == id || !cluster.mdm.iter().any(|member| members.contains(member)));
+    if cache.clusters.len() < before {
+        save(&cache);
     }
 }
 
@@ -115,22 +115,22 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_one_member_learns_the_others_of_its_cluster_and_of_no_other() {
+    fn one_address_expands_to_the_members_of_its_own_cluster() {
         let cluster = |n| ClusterId::from_bytes([n; 16]);
         let knows = |ports: &[u16], cluster| Members { mdm: members(ports), cluster };
-        let mut heard = Heard::default();
-        assert_eq!(heard.complete(members(&[1])), knows(&[1], None));
-        heard.hear(cluster(1), members(&[1, 2, 3]));
-        heard.hear(cluster(2), members(&[7, 8]));
-        assert_eq!(heard.complete(members(&[3])), knows(&[3, 1, 2], Some(cluster(1))));
-        assert_eq!(heard.complete(members(&[9])), knows(&[9], None));
-        assert_eq!(heard.complete(members(&[8, 7])), knows(&[8, 7], None), "nothing by hearsay");
+        let mut cache = MdmCache::default();
+        assert_eq!(cache.complete(members(&[1])), knows(&[1], None));
+        cache.record(cluster(1), members(&[1, 2, 3]));
+        cache.record(cluster(2), members(&[7, 8]));
+        assert_eq!(cache.complete(members(&[3])), knows(&[3, 1, 2], Some(cluster(1))));
+        assert_eq!(cache.complete(members(&[9])), knows(&[9], None));
+        assert_eq!(cache.complete(members(&[8, 7])), knows(&[8, 7], None), "nothing by hearsay");
         // One member was replaced.
-        heard.hear(cluster(1), members(&[2, 3, 4]));
-        assert_eq!(heard.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
-        assert_eq!(heard.complete(members(&[1])), knows(&[1], None), "it is no member any more");
-        heard.forget(&members(&[4]));
-        assert_eq!(heard.complete(members(&[2])), knows(&[2], None));
-        assert_eq!(heard.clusters.len(), 1);
+        cache.record(cluster(1), members(&[2, 3, 4]));
+        assert_eq!(cache.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
+        assert_eq!(cache.complete(members(&[1])), knows(&[1], None), "it is no member any more");
+        cache.forget(&members(&[4]));
+        assert_eq!(cache.complete(members(&[2])), knows(&[2], None));
+        assert_eq!(cache.clusters.len(), 1);
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct PasswordArgs {
 impl PasswordArgs {
     /// Reads the password of the user `of`.
     pub(crate) fn ask(self, of: &str) -> Result<String, Failure> {
-        if self.password_stdin { line() } else { typed(&format!("Password of {of}: ")) }
+        if self.password_stdin { line() } else { read_hidden(&format!("Password of {of}: ")) }
     }
 
     /// Reads a new password; at a terminal it must be typed twice.
@@ -35,8 +35,8 @@ impl PasswordArgs {
         if self.password_stdin {
             return line();
         }
-        let password = typed(&format!("New password of {of}: "))?;
-        if typed("Repeat the password: ")? == password {
+        let password = read_hidden(&format!("New password of {of}: "))?;
+        if read_hidden("Repeat the password: ")? == password {
             return Ok(password);
         }
         Err(Failure::new(Exit::Usage, "the passwords do not match; nothing was done"))
@@ -83,7 +83,7 @@ impl Lines {
     }
 }
 
-fn typed(prompt: &str) -> Result<String, Failure> {
+fn read_hidden(prompt: &str) -> Result<String, Failure> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
         return Err(Failure::new(Exit::Usage, "cannot prompt for a password without a terminal")

@@ -16,37 +16,37 @@ use tonic::{Response, Status};
 
 /// The outcome of a probe.
 #[derive(Debug)]
-pub(crate) enum Answer<T> {
+pub(crate) enum ProbeResult<T> {
     /// The process serves; holds its statistics.
-    Serves(T),
+    Serving(T),
     /// The connection was refused: the process is dead.
-    Nobody,
+    Refused,
     /// The port is open but gave no timely result: the process is starting, stopping, frozen or overloaded.
-    Silent,
+    Unresponsive,
     /// The host is unreachable from here, which proves nothing: management may be on another network.
     Unreachable,
 }
 
 /// Probes a storage server.
-pub(crate) async fn server(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> Answer<SdsStats> {
+pub(crate) async fn server(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> ProbeResult<SdsStats> {
     let channel = endpoint.channel(tls);
     let call = async move { SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await };
-    ask(&endpoint, limit, call).await
+    probe_endpoint(&endpoint, limit, call).await
 }
 
 /// Probes a storage client.
-pub(crate) async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> Answer<SdcStats> {
+pub(crate) async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> ProbeResult<SdcStats> {
     let channel = endpoint.channel(tls);
     let call = async move { SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await };
-    ask(&endpoint, limit, call).await
+    probe_endpoint(&endpoint, limit, call).await
 }
 
 /// Timeout for each process of a table; they are probed concurrently.
-const TABLE_LIMIT: Duration = Duration::from_secs(2);
+const TABLE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probes the component `who` (`sds sds1`) for a table. A failure is reported on stderr and returns `None`, so that the
 /// other rows are still shown.
-pub(crate) async fn for_table<'a, T, A: Future<Output = Answer<T>>>(
+pub(crate) async fn for_table<'a, T, A: Future<Output = ProbeResult<T>>>(
     who: &str,
     addresses: Option<&Addresses>,
     tls: &'a TlsContext,
@@ -57,29 +57,31 @@ pub(crate) async fn for_table<'a, T, A: Future<Output = Answer<T>>>(
         eprintln!("{who} has no management port");
         return None;
     };
-    match probe(endpoint, TABLE_LIMIT, tls).await {
-        Answer::Serves(stats) => return Some(stats),
-        Answer::Nobody => eprintln!("{who} is down: its management port {management} refuses connections"),
-        Answer::Silent | Answer::Unreachable => eprintln!("{who}: no answer from its management port {management}"),
+    match probe(endpoint, TABLE_PROBE_TIMEOUT, tls).await {
+        ProbeResult::Serving(stats) => return Some(stats),
+        ProbeResult::Refused => eprintln!("{who} is down: its management port {management} refuses connections"),
+        ProbeResult::Unresponsive | ProbeResult::Unreachable => {
+            eprintln!("{who}: no answer from its management port {management}")
+        }
     }
     None
 }
 
 /// Makes a plain TCP connection before the call, because a gRPC error does not distinguish a refusal from a packet
 /// filter.
-async fn ask<T>(
+async fn probe_endpoint<T>(
     endpoint: &Endpoint,
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Answer<T> {
+) -> ProbeResult<T> {
     match tokio::time::timeout(limit, TcpStream::connect(endpoint.to_string())).await {
         Ok(Ok(_listens)) => {}
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return Answer::Nobody,
-        Ok(Err(_)) | Err(_) => return Answer::Unreachable,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return ProbeResult::Refused,
+        Ok(Err(_)) | Err(_) => return ProbeResult::Unreachable,
     }
     match tokio::time::timeout(limit, call).await {
-        Ok(Ok(answer)) => Answer::Serves(answer.into_inner()),
-        Ok(Err(_)) | Err(_) => Answer::Silent,
+        Ok(Ok(answer)) => ProbeResult::Serving(answer.into_inner()),
+        Ok(Err(_)) | Err(_) => ProbeResult::Unresponsive,
     }
 }
 
@@ -92,21 +94,21 @@ mod tests {
     const LIMIT: Duration = Duration::from_millis(100);
 
     #[tokio::test]
-    async fn a_dead_process_is_told_from_one_that_does_not_answer() {
+    async fn a_dead_process_is_distinguished_from_an_unresponsive_one() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
-        assert!(matches!(server(endpoint.clone(), LIMIT, &TlsContext::plaintext()).await, Answer::Silent));
-        assert!(matches!(client(endpoint.clone(), LIMIT, &TlsContext::plaintext()).await, Answer::Silent));
+        assert!(matches!(server(endpoint.clone(), LIMIT, &TlsContext::plaintext()).await, ProbeResult::Unresponsive));
+        assert!(matches!(client(endpoint.clone(), LIMIT, &TlsContext::plaintext()).await, ProbeResult::Unresponsive));
         drop(listener);
-        assert!(matches!(server(endpoint, LIMIT, &TlsContext::plaintext()).await, Answer::Nobody));
+        assert!(matches!(server(endpoint, LIMIT, &TlsContext::plaintext()).await, ProbeResult::Refused));
     }
 
     #[tokio::test]
-    async fn a_name_that_leads_nowhere_proves_nothing() {
+    async fn an_unresolvable_name_is_unreachable_not_dead() {
         let endpoint = Endpoint::new("nowhere.invalid", 9);
         assert!(matches!(
             server(endpoint, Duration::from_secs(5), &TlsContext::plaintext()).await,
-            Answer::Unreachable
+            ProbeResult::Unreachable
         ));
     }
 }

@@ -5,17 +5,17 @@
 
 use std::path::PathBuf;
 
-use pflex_common::{net::TlsContext, tls::AUTHORITY};
+use pflex_common::{net::TlsContext, tls::CA_CERTIFICATE};
 
 use crate::{
-    context::{self, ContextFile, Wishes},
+    context::{self, ClusterFlags, ContextFile},
     error::{Exit, Failure},
     members::{self, Members},
 };
 
 /// The variable that names the directory with the cluster's CA certificate, `ca-cert.pem`. If set, connections to other
 /// hosts require TLS.
-const TLS: &str = "PFLEX_TLS";
+const TLS_VARIABLE: &str = "PFLEX_TLS";
 
 /// The cluster selection flags after the noun.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -40,7 +40,7 @@ pub(crate) struct TopTarget {
 
 impl TopTarget {
     /// Merges both positions; flags after the noun win.
-    pub(crate) fn under(self, inner: Target) -> Target {
+    pub(crate) fn merge(self, inner: Target) -> Target {
         if inner.mdm.is_some() || inner.context.is_some() {
             return inner;
         }
@@ -54,7 +54,7 @@ impl Target {
         if let Some((source, dir)) = self.tls_dir() {
             tls.trust_ca(&dir).map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
         }
-        let named = context::resolve(&self.wishes(), variable, load)?;
+        let named = context::resolve(&self.flags(), variable, load)?;
         // An explicit MDM list is not extended from the member cache.
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
@@ -63,24 +63,24 @@ impl Target {
 
     /// The PEM file of the cluster's CA; empty if no directory is configured.
     pub(crate) fn cluster_ca(&self) -> Result<Vec<u8>, Failure> {
-        let Some(path) = self.tls_dir().map(|(_, dir)| dir.join(AUTHORITY)) else { return Ok(Vec::new()) };
+        let Some(path) = self.tls_dir().map(|(_, dir)| dir.join(CA_CERTIFICATE)) else { return Ok(Vec::new()) };
         let pem = pflex_common::text_file::read_pem(&path).map(|pem| pem.to_vec());
         pem.map_err(|error| Failure::io(format!("read {}", path.display()), error))
     }
 
     /// Returns the source of the CA directory setting, and the directory.
     fn tls_dir(&self) -> Option<(&'static str, PathBuf)> {
-        let named = variable(TLS).filter(|dir| !dir.is_empty()).map(|dir| (TLS, PathBuf::from(dir)));
-        named.or_else(|| Some(("context file", context::tls(&self.wishes(), variable, load)?)))
+        let named = variable(TLS_VARIABLE).filter(|dir| !dir.is_empty()).map(|dir| (TLS_VARIABLE, PathBuf::from(dir)));
+        named.or_else(|| Some(("context file", context::ca_dir(&self.flags(), variable, load)?)))
     }
 
     /// Returns a hint that names the current context and its alternatives, if there are any.
-    pub(crate) fn chosen(&self) -> Option<String> {
-        context::chosen(&self.wishes(), variable, load)
+    pub(crate) fn context_hint(&self) -> Option<String> {
+        context::current_context_hint(&self.flags(), variable, load)
     }
 
-    fn wishes(&self) -> Wishes {
-        Wishes { mdm: self.mdm.clone(), context: self.context.clone() }
+    fn flags(&self) -> ClusterFlags {
+        ClusterFlags { mdm: self.mdm.clone(), context: self.context.clone() }
     }
 }
 

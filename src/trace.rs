@@ -6,7 +6,7 @@ use std::fmt;
 
 use pflex_common::telemetry::{
     self,
-    trace::{Context, Started},
+    trace::{ActiveSpan, Context},
 };
 use tonic::{Request, metadata::MetadataValue};
 
@@ -19,11 +19,11 @@ pub(crate) struct Trace(Context);
 impl Trace {
     /// Creates a trace from random ids. Commands are always sampled, because users ask about individual ones.
     pub(crate) fn new(trace: u128, span: u64) -> Self {
-        Self(Context::of(trace, span).chosen())
+        Self(Context::from_ids(trace, span).with_sampling())
     }
 
     /// Wraps a message in a request that carries the trace context.
-    pub(crate) fn carry<T>(self, message: T) -> Request<T> {
+    pub(crate) fn attach<T>(self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let value = MetadataValue::try_from(self.0.to_string()).expect("hexadecimal digits and dashes are ASCII");
         request.metadata_mut().insert(Context::HEADER, value);
@@ -31,13 +31,13 @@ impl Trace {
     }
 
     /// Runs the command, and exports its span and outcome if a collector is configured.
-    pub(crate) fn of<T>(
+    pub(crate) fn run_traced<T>(
         self,
         commands: fn() -> clap::Command,
         command: impl FnOnce() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let _sent_at_the_end = telemetry::start_command("pflex");
-        let span = Started::first(self.0);
+        let span = ActiveSpan::root(self.0);
         let outcome = command();
         let failure = outcome.as_ref().err().map(ToString::to_string);
         span.end(failure, || (name(&commands(), std::env::args().skip(1)), Vec::new()));
@@ -70,8 +70,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_sent_as_the_recommendation_says() {
-        let request = Trace::new(0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736, 0x00f0_67aa_0ba9_02b7).carry(());
+    fn the_header_follows_w3c_trace_context() {
+        let request = Trace::new(0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736, 0x00f0_67aa_0ba9_02b7).attach(());
         let sent = request.metadata().get("traceparent").expect("it is there").to_str().expect("it is ASCII");
         assert_eq!(sent, "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
     }

@@ -19,7 +19,7 @@ const ANOTHER_USER: u32 = 65_534;
 
 impl Cluster {
     /// Runs a command as another user of this host. Requires root.
-    fn as_another(&self, home: &std::path::Path, token: Option<&str>, words: &str, stdin: &str) -> Output {
+    fn run_as_other_user(&self, home: &std::path::Path, token: Option<&str>, words: &str, stdin: &str) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         let members = ["--mdm", &self.at(8001).to_string()].map(ToOwned::to_owned);
         command.args(words.split_whitespace()).args(members).env_clear().env("HOME", home).uid(ANOTHER_USER);
@@ -39,16 +39,16 @@ impl Cluster {
 }
 
 #[test]
-fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_role_may() {
+fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("only root can be another user; nothing was tested");
         return;
     }
-    let cluster = Cluster::start_of("--mdm 1 --sds 1 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 1 --sds 1 --sdc 1");
     let home = tempfile::tempdir().unwrap();
     std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
     let run = |token: Option<&str>, words: &str, stdin: &str| {
-        let output = cluster.as_another(home.path(), token, words, stdin);
+        let output = cluster.run_as_other_user(home.path(), token, words, stdin);
         (output.status.code().unwrap(), stderr(&output), String::from_utf8(output.stdout).unwrap())
     };
 

@@ -19,7 +19,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Asserts the status, that stdout is empty, and that stderr is one line that has all of `parts`.
-fn refused(home: &Path, arguments: &str, status: i32, parts: &[&str]) {
+fn assert_refused(home: &Path, arguments: &str, status: i32, parts: &[&str]) {
     let output = pflex(home, arguments);
     let message = text(&output.stderr);
     assert_eq!(output.status.code(), Some(status), "pflex {arguments}: {message}");
@@ -37,7 +37,7 @@ fn closed_port() -> u16 {
 }
 
 #[test]
-fn the_store_of_an_mdm_is_made_once() {
+fn an_mdm_store_is_created_only_once() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     let sample = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/mdm.toml")).unwrap();
@@ -46,14 +46,14 @@ fn the_store_of_an_mdm_is_made_once() {
     let (config, nowhere) = (home.join("mdm.toml"), format!("127.0.0.1:{}", closed_port()));
     std::fs::write(&config, here.replace("10.0.0.", "127.0.0.").replace("127.0.0.1:8001", &nowhere)).unwrap();
     let init = format!("cluster init --config {}", config.display());
-    refused(home, &init, 2, &["`cluster`", "all-zero"]);
+    assert_refused(home, &init, 2, &["`cluster`", "all-zero"]);
     let own_id = std::fs::read_to_string(&config).unwrap().replace("cluster = \"0000", "cluster = \"1234");
     std::fs::write(&config, own_id).unwrap();
     let made = pflex(home, &format!("{init} -o json"));
     assert_eq!(made.status.code(), Some(0), "{}", text(&made.stderr));
     let row: serde_json::Value = serde_json::from_slice(&made.stdout).expect("JSON");
     assert_eq!(row["id"], 1);
-    refused(home, &init, 4, &["mdm1", "holds"]);
+    assert_refused(home, &init, 4, &["mdm1", "holds"]);
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn usage_errors_are_one_line_with_status_2() {
             assert_eq!(output.status.code(), Some(2), "bare noun: the help, and status 2");
             continue;
         }
-        refused(home, arguments, 2, parts);
+        assert_refused(home, arguments, 2, parts);
     }
     assert!(!Path::new("x").exists(), "a refused `up` leaves no directory");
 }
 
 #[test]
-fn help_and_version_are_data() {
+fn help_and_version_go_to_stdout() {
     let home = tempfile::tempdir().unwrap();
     for arguments in ["--help", "volume --help", "volume create --help", "up --help", "--version"] {
         let output = pflex(home.path(), arguments);
@@ -104,11 +104,11 @@ fn without_a_cluster_the_status_is_6_within_the_timeout() {
     let home = tempfile::tempdir().unwrap();
     let started = std::time::Instant::now();
     let arguments = format!("volume list --mdm 127.0.0.1:{} --timeout 300ms", closed_port());
-    refused(home.path(), &arguments, 6, &["no MDM leader", "within 300 ms"]);
+    assert_refused(home.path(), &arguments, 6, &["no MDM leader", "within 300 ms"]);
     let create = format!("volume create db --size 4KiB --mdm 127.0.0.1:{} --timeout 300ms", closed_port());
-    refused(home.path(), &create, 6, &["create volume db", "nothing was changed"]);
+    assert_refused(home.path(), &create, 6, &["create volume db", "nothing was changed"]);
     let stale = format!("cluster status --stale --mdm 127.0.0.1:{}", closed_port());
-    refused(home.path(), &stale, 6, &["cluster status"]);
+    assert_refused(home.path(), &stale, 6, &["cluster status"]);
     assert!(started.elapsed().as_secs() < 10);
 }
 
@@ -131,7 +131,12 @@ fn a_taken_port_is_refused_before_anything_is_made() {
         .unwrap();
     let dir = home.path().join("cluster");
     let arguments = format!("up --dir {} --port-offset {offset}", dir.display());
-    refused(home.path(), &arguments, 4, &["mdm1", &format!("127.0.0.1:{}", 8_001 + offset), "is taken", "(pid "]);
+    assert_refused(
+        home.path(),
+        &arguments,
+        4,
+        &["mdm1", &format!("127.0.0.1:{}", 8_001 + offset), "is taken", "(pid "],
+    );
     assert!(!dir.exists(), "a refused `up` leaves nothing");
 }
 
@@ -142,19 +147,19 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
     // Older builds put their first MDM in `mdm0`.
     for name in ["mdm1", "mdm0"] {
         std::fs::create_dir_all(dir.join(name).join("precious")).unwrap();
-        refused(home.path(), &format!("up --dir {}", dir.display()), 4, &[name, "--dir"]);
+        assert_refused(home.path(), &format!("up --dir {}", dir.display()), 4, &[name, "--dir"]);
         std::fs::rename(dir.join(name), dir.join(format!("of-{name}"))).unwrap();
     }
     std::fs::write(dir.join("cluster.toml"), "format = 99\n").unwrap();
-    refused(home.path(), &format!("up --dir {}", dir.display()), 4, &["format 99", "up to 2"]);
-    refused(home.path(), &format!("down --dir {}", dir.display()), 4, &["format 99"]);
+    assert_refused(home.path(), &format!("up --dir {}", dir.display()), 4, &["format 99", "up to 2"]);
+    assert_refused(home.path(), &format!("down --dir {}", dir.display()), 4, &["format 99"]);
     assert!(dir.join("of-mdm0/precious").exists() && dir.join("of-mdm1/precious").exists());
 }
 
 #[test]
 fn down_without_a_cluster_is_not_found() {
     let home = tempfile::tempdir().unwrap();
-    refused(home.path(), "down --dir nowhere", 3, &["nowhere", "--dir"]);
+    assert_refused(home.path(), "down --dir nowhere", 3, &["nowhere", "--dir"]);
     assert!(!Path::new("nowhere").exists());
 }
 
@@ -163,12 +168,12 @@ fn a_daemon_says_what_is_wrong_with_its_configuration() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("f.toml");
     let run = |kind: &str| format!("{kind} --config {}", file.display());
-    refused(home.path(), &run("sdc"), 3, &["read configuration", "f.toml"]);
+    assert_refused(home.path(), &run("sdc"), 3, &["read configuration", "f.toml"]);
     std::fs::write(&file, "mdm = [\"a:1\"]\ndata_dir = \"/x\"\nnonsense = 1\n").unwrap();
-    refused(home.path(), &run("sdc"), 2, &["f.toml", "nonsense"]);
-    refused(home.path(), &run("mdm"), 2, &["f.toml"]);
+    assert_refused(home.path(), &run("sdc"), 2, &["f.toml", "nonsense"]);
+    assert_refused(home.path(), &run("mdm"), 2, &["f.toml"]);
     std::fs::write(&file, "a = = 1\n").unwrap();
-    refused(home.path(), &run("sdc"), 2, &["f.toml line 1"]);
+    assert_refused(home.path(), &run("sdc"), 2, &["f.toml line 1"]);
 }
 
 #[test]

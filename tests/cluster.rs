@@ -13,7 +13,7 @@ use std::{
 use pflex_jepsen::{
     nemesis::{Fault, Round, Target},
     network::Network,
-    partitions::Check,
+    partitions::Scenario,
     run::{Config, Faults, run},
     snapshots::Method,
 };
@@ -23,7 +23,7 @@ use tempfile::TempDir;
 const SERVERS: u64 = 3;
 
 /// The partition scenarios that are short enough for every test run.
-const QUICK: [&str; 4] = ["raft-links", "one-way", "data-rejected", "server-without-mdms"];
+const QUICK_SCENARIOS: [&str; 4] = ["raft-links", "one-way", "data-rejected", "server-without-mdms"];
 
 fn seed() -> u64 {
     pflex_proto::testing::seed_from_env().unwrap_or(u64::from(process::id()))
@@ -34,11 +34,11 @@ fn rounds(seed: u64) -> Vec<Round> {
     let server = |nth: u64| Target::Sds(((seed + nth) % SERVERS) as u32);
     let around = |middle_ms: u64| middle_ms + seed * 397 % 1_500;
     vec![
-        Round::one(1_500, Fault::Kill, Target::Leader, around(1_500)),
-        Round::one(1_000, Fault::Kill, server(0), around(3_000)),
-        Round::one(1_000, Fault::Pause, server(1), around(3_000)),
-        Round::one(1_000, Fault::Kill, Target::All, 0),
-        Round::one(1_000, Fault::Kill, server(2), around(0)),
+        Round::single(1_500, Fault::Kill, Target::Leader, around(1_500)),
+        Round::single(1_000, Fault::Kill, server(0), around(3_000)),
+        Round::single(1_000, Fault::Pause, server(1), around(3_000)),
+        Round::single(1_000, Fault::Kill, Target::All, 0),
+        Round::single(1_000, Fault::Kill, server(2), around(0)),
     ]
 }
 
@@ -52,7 +52,7 @@ fn scratch() -> TempDir {
 #[test]
 fn what_clients_saw_under_faults_is_linearizable() {
     let seed = seed();
-    judge(seed, 1, rounds(seed));
+    check_rounds(seed, 1, rounds(seed));
 }
 
 /// With two SDCs writing to one volume, each block is still a linearizable register, even when an SDC or a server is
@@ -64,44 +64,44 @@ fn what_clients_of_two_sdcs_saw_of_one_volume_is_linearizable() {
     let sdc = |nth: u64| Target::Sdc(((seed + nth) % 2) as u32);
     let around = |middle_ms: u64| middle_ms + seed * 397 % 1_500;
     let rounds = vec![
-        Round::one(1_500, Fault::Pause, server(0), around(4_000)),
-        Round::one(1_000, Fault::Pause, sdc(0), around(4_000)),
-        Round::one(1_000, Fault::Kill, sdc(1), around(500)),
-        Round::one(1_000, Fault::Kill, server(1), around(1_500)),
-        Round::one(1_000, Fault::Pause, sdc(1), around(7_000)),
-        Round::one(1_000, Fault::Pause, server(2), around(2_500)),
+        Round::single(1_500, Fault::Pause, server(0), around(4_000)),
+        Round::single(1_000, Fault::Pause, sdc(0), around(4_000)),
+        Round::single(1_000, Fault::Kill, sdc(1), around(500)),
+        Round::single(1_000, Fault::Kill, server(1), around(1_500)),
+        Round::single(1_000, Fault::Pause, sdc(1), around(7_000)),
+        Round::single(1_000, Fault::Pause, server(2), around(2_500)),
     ];
-    judge(seed, 2, rounds);
+    check_rounds(seed, 2, rounds);
 }
 
 /// Each process has its own host, and links between hosts break. `make partitions` also runs the slow scenarios.
 #[test]
-fn while_links_between_hosts_are_broken_servers_are_kept_and_io_goes_on() {
+fn io_continues_under_network_partitions() {
     if let Err(why) = Network::is_allowed() {
         println!("not tried: {why}");
         return;
     }
-    let checks = QUICK.map(|name| Check::named(name).expect("one of the checks")).to_vec();
+    let checks = QUICK_SCENARIOS.map(|name| Scenario::named(name).expect("one of the checks")).to_vec();
     // The stall limit is generous, because a strict one needs an otherwise idle machine.
-    judge_faults(seed(), 1, true, Faults::Checks { checks, stall_limit: Duration::from_secs(30) });
+    check_faults(seed(), 1, true, Faults::Checks { checks, stall_limit: Duration::from_secs(30) });
 }
 
-fn judge(seed: u64, sdcs: u32, rounds: Vec<Round>) {
-    judge_faults(seed, sdcs, false, Faults::These(rounds));
+fn check_rounds(seed: u64, sdcs: u32, rounds: Vec<Round>) {
+    check_faults(seed, sdcs, false, Faults::These(rounds));
 }
 
-fn judge_faults(seed: u64, sdcs: u32, hosts: bool, faults: Faults) {
+fn check_faults(seed: u64, sdcs: u32, hosts: bool, faults: Faults) {
     let scratch = scratch();
-    judge_run(&Config { hosts, ..config(seed, sdcs, faults, &scratch) }, scratch);
+    check_run(&Config { hosts, ..config(seed, sdcs, faults, &scratch) }, scratch);
 }
 
 /// Group snapshots are crash-consistent and immutable while the leader, servers and a client are killed.
 #[test]
-fn snapshots_keep_their_promise_under_faults() {
+fn group_snapshots_are_consistent_under_faults() {
     let (seed, scratch) = (seed(), scratch());
     let mut rounds = rounds(seed);
-    rounds.push(Round::one(1_000, Fault::Kill, Target::Sdc(1), 1_000));
-    judge_run(
+    rounds.push(Round::single(1_000, Fault::Kill, Target::Sdc(1), 1_000));
+    check_run(
         &Config { snapshots: Some(Method::Group), clients: 1, ..config(seed, 2, Faults::These(rounds), &scratch) },
         scratch,
     );
@@ -113,7 +113,7 @@ fn snapshots_that_are_taken_one_by_one_do_not_pass_for_a_group() {
     let planted =
         Config { snapshots: Some(Method::OneByOne), ..config(seed(), 1, Faults::These(Vec::new()), &scratch) };
     let verdict = run(&planted, &|| false).expect("it runs");
-    assert!(!verdict.is_good() && verdict.to_string().contains("is in, but not write"), "{verdict}");
+    assert!(!verdict.passed() && verdict.to_string().contains("is in, but not write"), "{verdict}");
 }
 
 fn config(seed: u64, sdcs: u32, faults: Faults, scratch: &TempDir) -> Config {
@@ -126,17 +126,17 @@ fn config(seed: u64, sdcs: u32, faults: Faults, scratch: &TempDir) -> Config {
         sdcs,
         clients: 4 + sdcs,
         blocks: 6,
-        most_think_time: Duration::from_millis(20),
+        max_think_time: Duration::from_millis(20),
         faults,
-        look_at_each_copy: false,
+        verify_each_replica: false,
         snapshots: None,
     }
 }
 
-fn judge_run(config: &Config, scratch: TempDir) {
+fn check_run(config: &Config, scratch: TempDir) {
     let seed = config.seed;
     let outcome = run(config, &|| false);
-    let good = outcome.as_ref().is_ok_and(|verdict| verdict.is_good());
+    let good = outcome.as_ref().is_ok_and(|verdict| verdict.passed());
     let verdict = match outcome {
         Ok(verdict) => verdict.to_string(),
         Err(error) => format!("error: {error}"),

@@ -21,7 +21,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// Maximum delay until the page shows a fault, on top of the cluster's own failure detection.
-const NOTICED: Duration = Duration::from_secs(3);
+const MAX_DISPLAY_DELAY: Duration = Duration::from_secs(3);
 
 /// Reads axe-core from where scripts/build/setup.sh installs it.
 fn axe_core() -> Option<String> {
@@ -31,7 +31,7 @@ fn axe_core() -> Option<String> {
 }
 
 /// Asserts that axe-core finds no accessibility violations in either theme.
-fn judge(browser: &Browser, url: &str, paths: &[&str]) {
+fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
     let Some(axe) = axe_core() else {
         return eprintln!("ACCESSIBILITY WAS NOT TESTED: axe-core is missing, which scripts/build/setup.sh fetches");
     };
@@ -43,7 +43,7 @@ fn judge(browser: &Browser, url: &str, paths: &[&str]) {
         browser.script("document.querySelectorAll('details').forEach(one => { one.open = true; })", &[]);
         // The themes differ only in colours.
         for (theme, rules) in [("light", ""), ("dark", "cat.color")] {
-            browser.prefer(theme);
+            browser.set_theme(theme);
             found.extend(browser.violations(rules).into_iter().map(|line| format!("{path} ({theme}): {line}")));
         }
     }
@@ -79,7 +79,7 @@ const PAGES: [&str; 21] = [
 ];
 
 /// Asserts that no page scrolls sideways on a phone. Only the menu and tables may, each on its own.
-fn fit_a_phone(browser: &Browser, url: &str) {
+fn check_phone_layout(browser: &Browser, url: &str) {
     const WIDTH: u32 = 375;
     browser.resize(Some(WIDTH));
     let mut wide = Vec::new();
@@ -106,24 +106,24 @@ fn api(browser: &Browser, path: &str) -> Value {
 }
 
 /// Starts the console of a cluster, and returns its one-time login link.
-fn console_of(cluster: &Cluster) -> String {
+fn start_console(cluster: &Cluster) -> String {
     let output = cluster.run("up -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     up["console"].as_str().expect("`up` started a console").to_owned()
 }
 
 /// Saves screenshots if `PFLEX_PICTURES` is set.
-fn picture(browser: &Browser, name: &str) {
+fn save_screenshots(browser: &Browser, name: &str) {
     let Ok(dir) = std::env::var("PFLEX_PICTURES") else { return };
     for theme in ["light", "dark"] {
-        std::fs::write(format!("{dir}/{name}-{theme}.png"), browser.picture(theme)).expect("a picture is written");
+        std::fs::write(format!("{dir}/{name}-{theme}.png"), browser.screenshot(theme)).expect("a picture is written");
     }
 }
 
 #[test]
-fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 3 --sdc 1");
-    let link = console_of(&cluster);
+fn the_console_creates_a_volume_and_shows_a_server_failure() {
+    let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1");
+    let link = start_console(&cluster);
     let url = format!("http://{}", cluster.at(5000));
     let browser = Browser::start();
 
@@ -140,9 +140,9 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
     browser.click("#do-volumes-map summary");
     browser.click("#do-volumes-map button");
     browser.wait_for("Volume db is mapped to sdc1.");
-    snapshots(&browser, &url);
-    picture(&browser, "console-volume");
-    by_program(&browser);
+    check_snapshot_forms(&browser, &url);
+    save_screenshots(&browser, "console-volume");
+    check_http_api(&browser);
     let mut disk = disk_of(&cluster, "db");
     (0..64).for_each(|n| disk.write(n * MIB, &vec![1; MIB as usize], true).expect("all is well"));
 
@@ -155,24 +155,24 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
     cluster.kill("sds2");
     let noticed = browser.wait_for("another disk failure would lose data");
     println!("the page says it after {noticed:.1?}");
-    assert!(noticed < NOTICED + Duration::from_secs(3), "{noticed:?}");
+    assert!(noticed < MAX_DISPLAY_DELAY + Duration::from_secs(3), "{noticed:?}");
     browser.wait_for("2 of 3 servers active");
     let focused = browser.script("return document.activeElement.getAttribute('href')", &[]);
     assert_eq!(focused, "/servers", "the page is another one, and the focus is where it was");
     browser.wait_for("default: rebuild");
     browser.wait_for("Acknowledge");
     browser.script("document.activeElement.blur()", &[]);
-    picture(&browser, "console");
+    save_screenshots(&browser, "console");
     for page in ["alerts", "servers", "cluster"] {
         browser.open(&format!("{url}/{page}"));
-        picture(&browser, &format!("console-{page}"));
+        save_screenshots(&browser, &format!("console-{page}"));
     }
     browser.open(&url);
 
     browser.click("#open-alerts button");
     browser.wait_for("; acknowledged by");
-    alerts_by_command(&cluster);
-    judge(&browser, &url, &PAGES[..3]);
+    check_alert_commands(&cluster);
+    check_accessibility(&browser, &url, &PAGES[..3]);
     cluster.up(0);
     browser.open(&url);
     browser.wait_for("All data is safe.");
@@ -190,10 +190,10 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
     browser.open(&format!("{url}/clients/sdc1"));
     browser.wait_for("Mapped volumes");
     browser.wait_for("read-write");
-    backup(&cluster, &url);
-    a_disabled_user_is_out(&cluster, &url);
-    judge(&browser, &url, &PAGES[3..]);
-    fit_a_phone(&browser, &url);
+    check_backup_download(&cluster, &url);
+    check_disabled_user_is_logged_out(&cluster, &url);
+    check_accessibility(&browser, &url, &PAGES[3..]);
+    check_phone_layout(&browser, &url);
 
     // An unresponsive cluster must not be shown as healthy.
     browser.open(&url);
@@ -206,9 +206,9 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
 
 /// A restarted console has a gap in its samples, but keeps everything that it had stored.
 #[test]
-fn a_console_that_was_killed_goes_on_with_its_sessions_alerts_and_samples() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
-    let (link, url) = (console_of(&cluster), format!("http://{}", cluster.at(5000)));
+fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    let (link, url) = (start_console(&cluster), format!("http://{}", cluster.at(5000)));
     let browser = Browser::start();
     browser.open(&link);
     browser.wait_for("All data is safe.");
@@ -226,7 +226,7 @@ fn a_console_that_was_killed_goes_on_with_its_sessions_alerts_and_samples() {
     // Pause the MDM, so that the new console has nothing to show at first.
     cluster.signal("mdm1", Signal::STOP);
     cluster.kill("mgmt1");
-    let _console = cluster.by_hand("mgmt1");
+    let _console = cluster.start_daemon("mgmt1");
     while TcpStream::connect(cluster.at(5000)).is_err() {
         thread::sleep(Duration::from_millis(10));
     }
@@ -248,7 +248,7 @@ fn acknowledged(cluster: &Cluster) -> Vec<u64> {
 }
 
 /// Checks what the HTTP API returns for the new volume.
-fn by_program(browser: &Browser) {
+fn check_http_api(browser: &Browser) {
     let mapping = json!({
         "volume": "db", "client": "sdc1", "access": "read-write", "iops_limit": 0, "bandwidth_limit": 0,
     });
@@ -263,7 +263,7 @@ fn by_program(browser: &Browser) {
 }
 
 /// Only administrators can download a backup, and it is complete.
-fn backup(cluster: &Cluster, url: &str) {
+fn check_backup_download(cluster: &Cluster, url: &str) {
     let get = |role: &str| {
         let key = cluster.expect(0, &format!("key create of-{role} --role {role} -o name"));
         let agent = ureq::Agent::from(ureq::Agent::config_builder().http_status_as_error(false).build());
@@ -281,7 +281,7 @@ fn backup(cluster: &Cluster, url: &str) {
 }
 
 /// Disabling a user ends their session before its access token expires.
-fn a_disabled_user_is_out(cluster: &Cluster, url: &str) {
+fn check_disabled_user_is_logged_out(cluster: &Cluster, url: &str) {
     let agent = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0).build().new_agent();
     let key = format!("Bearer {}", cluster.expect(0, "key create makes-users --role admin -o name").trim());
     let bob = json!({"name": "bob", "password": "correct horse battery", "role": "operator"}).to_string();
@@ -301,7 +301,7 @@ fn a_disabled_user_is_out(cluster: &Cluster, url: &str) {
 }
 
 /// The command line shows the same alerts, with no setup beyond `up`.
-fn alerts_by_command(cluster: &Cluster) {
+fn check_alert_commands(cluster: &Cluster) {
     let alerts = cluster.json("alert list -o json");
     let lost =
         alerts.as_array().expect("a list").iter().find(|alert| alert["object"] == "sds sds2").expect("it is lost");
@@ -316,7 +316,7 @@ fn alerts_by_command(cluster: &Cluster) {
     cluster.expect(3, "alert ack 999999");
     let untold = cluster.run("alert test", &[]);
     assert_eq!(untold.status.code(), Some(4), "{}", kit::stderr(&untold));
-    let (address, told) = hook();
+    let (address, told) = start_webhook();
     cluster.expect(0, &format!("alert webhook http://{address}/hook"));
     cluster.expect(0, "alert test");
     cluster.expect(0, "alert webhook --off");
@@ -340,7 +340,7 @@ fn alerts_by_command(cluster: &Cluster) {
 }
 
 /// Starts a webhook receiver. Its thread returns the first test notification.
-fn hook() -> (SocketAddr, JoinHandle<String>) {
+fn start_webhook() -> (SocketAddr, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("it has an address");
     let told = thread::spawn(move || {
@@ -363,7 +363,7 @@ fn hook() -> (SocketAddr, JoinHandle<String>) {
 }
 
 /// Clones `db`, then snapshots, restores and deletes the clone. Ends on the page of `db`, which has a snapshot by then.
-fn snapshots(browser: &Browser, url: &str) {
+fn check_snapshot_forms(browser: &Browser, url: &str) {
     let submit = |volume: &str, action: &str, field: &str, text: &str, said: &str| {
         browser.open(&format!("{url}/volumes/{volume}"));
         browser.click(&format!("#do-volumes-{action} summary"));

@@ -12,21 +12,21 @@ use kit::{Cluster, stderr};
 
 const SMALL: &str = "--mdm 1 --sds 1 --sdc 0";
 /// The second cluster's ports are a multiple of this above those of the first.
-const APART: u16 = 40;
+const PORT_STRIDE: u16 = 40;
 
 /// The cluster in the default directory of the same user.
-struct First<'a>(&'a Cluster);
+struct DefaultCluster<'a>(&'a Cluster);
 
-impl Drop for First<'_> {
+impl Drop for DefaultCluster<'_> {
     fn drop(&mut self) {
         self.0.run("down --wipe --yes --timeout 5s", &[]);
     }
 }
 
-impl<'a> First<'a> {
+impl<'a> DefaultCluster<'a> {
     fn start(other: &'a Cluster) -> Self {
         for nth in 1..=10 {
-            let offset = other.at(0).port() + nth * APART;
+            let offset = other.at(0).port() + nth * PORT_STRIDE;
             let output = other.run(&format!("up {SMALL} --device-size 1GiB --port-offset {offset}"), &[]);
             if output.status.code() == Some(4) && stderr(&output).contains("taken") {
                 continue;
@@ -41,7 +41,7 @@ impl<'a> First<'a> {
 
 #[test]
 fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() {
-    let other = Cluster::start_of(SMALL);
+    let other = Cluster::start_with(SMALL);
     let path = other.dir().canonicalize().expect("it was made").display().to_string();
     let volumes = |context: &str| other.expect(0, &format!("volume list -o name --context {context}"));
     let made = |name: &str| other.expect(0, &format!("volume create {name} --size 4MiB"));
@@ -50,7 +50,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     made("of-other");
     assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-other\n".into()));
 
-    let first = First::start(&other);
+    let first = DefaultCluster::start(&other);
     made("of-first");
     assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-first\n".into()));
 
@@ -79,7 +79,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
 
 #[test]
 fn the_first_change_in_a_new_cluster_on_the_same_ports_works() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 1 --sdc 0");
+    let cluster = Cluster::start_with("--mdm 3 --sds 1 --sdc 0");
     // The command line remembers the cluster's id and members, and a login.
     cluster.expect(0, "status");
     for words in ["user create alice --role admin", "login alice"] {

@@ -5,11 +5,11 @@ mod kit;
 
 use kit::{
     Cluster,
-    io::{disk, expect_kept, keep, until},
+    io::{disk, expect_static_data, wait_for_json, write_static_data},
 };
 use serde_json::Value;
 
-const KEPT: u64 = 8;
+const STATIC_CHUNKS: u64 = 8;
 const SERVERS: [&str; 2] = ["sds1", "sds2"];
 
 fn is_refused(devices: &Value) -> bool {
@@ -21,7 +21,7 @@ fn is_refused(devices: &Value) -> bool {
         .is_some_and(|rows| rows.len() == 1 && rows.iter().all(|row| says(row) && row["in_service"] == false))
 }
 
-fn is_whole(devices: &Value) -> bool {
+fn is_in_service(devices: &Value) -> bool {
     let serves = |row: &Value| row["refused"].is_null() && row["in_service"] == true;
     devices.as_array().is_some_and(|rows| rows.len() == 1 && rows.iter().all(serves))
 }
@@ -30,7 +30,7 @@ fn is_whole(devices: &Value) -> bool {
 fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_back() {
     let cluster = Cluster::start();
     let mut reader = disk(&cluster);
-    keep(&mut reader, KEPT);
+    write_static_data(&mut reader, STATIC_CHUNKS);
     let data = |name: &str| cluster.dir().join(name).join("data");
     let aside = |name: &str| cluster.dir().join(name).join("on-its-own-disk");
     for name in SERVERS {
@@ -39,9 +39,9 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
         // An empty mount point.
         std::fs::create_dir(data(name)).expect("it was moved");
     }
-    let _running = SERVERS.map(|name| cluster.by_hand(name));
+    let _running = SERVERS.map(|name| cluster.start_daemon(name));
     for name in SERVERS {
-        until(&cluster, &format!("device list --sds {name}"), is_refused);
+        wait_for_json(&cluster, &format!("device list --sds {name}"), is_refused);
         assert!(cluster.expect(0, &format!("why sds {name}")).contains("check that the data directory is mounted"));
         assert!(cluster.expect(0, &format!("sds show {name}")).contains("check that the data directory is mounted"));
         let made = std::fs::read_dir(data(name)).expect("it is there").count();
@@ -57,8 +57,8 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     for name in SERVERS {
         std::fs::remove_dir(data(name)).expect("it is empty");
         std::fs::rename(aside(name), data(name)).expect("mounted");
-        until(&cluster, &format!("device list --sds {name}"), is_whole);
+        wait_for_json(&cluster, &format!("device list --sds {name}"), is_in_service);
     }
-    expect_kept(&mut reader, KEPT);
-    until(&cluster, "cluster status", |status| status["health"] == "ok");
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+    wait_for_json(&cluster, "cluster status", |status| status["health"] == "ok");
 }

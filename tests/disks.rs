@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use kit::{
     Cluster,
-    io::{BLOCK, MIB, PATIENCE, block, disk, expect_block, expect_kept, keep, under_io, until},
+    io::{
+        BLOCK, MIB, TIMEOUT, block, disk, expect_block, expect_static_data, under_io, wait_for_json, write_static_data,
+    },
     stderr,
 };
 use serde_json::Value;
 
-const KEPT: u64 = 96;
+const STATIC_CHUNKS: u64 = 96;
 /// Returns the ids of a server's devices that are in service, or of those that are not.
 fn devices(cluster: &Cluster, sds: &str, in_service: bool) -> Vec<u64> {
     let rows = cluster.json(&format!("device list --sds {sds} -o json"));
@@ -21,7 +23,7 @@ fn devices(cluster: &Cluster, sds: &str, in_service: bool) -> Vec<u64> {
 }
 
 /// Whether every PG has two in-sync replicas, none of them on these devices.
-fn whole_without(rows: &Value, gone: &[u64]) -> bool {
+fn is_redundant_without(rows: &Value, gone: &[u64]) -> bool {
     let device = |copy: &Value| copy.as_str().and_then(|copy| copy.split('/').nth(1)?.parse().ok()).unwrap_or(0);
     rows.as_array().is_some_and(|rows| {
         !rows.is_empty()
@@ -33,17 +35,17 @@ fn whole_without(rows: &Value, gone: &[u64]) -> bool {
 }
 
 #[test]
-fn lost_disks_and_servers_are_replaced_by_those_that_are_left() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 4 --sdc 1 --devices 2");
+fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 4 --sdc 1 --devices 2");
     cluster.expect(0, "settings set rebuild.delay_ms=1000");
     let mut reader = disk(&cluster);
-    keep(&mut reader, KEPT);
+    write_static_data(&mut reader, STATIC_CHUNKS);
     let _again = under_io(&cluster, || {
         let mut gone = Vec::new();
         // One of two disks fails; the server keeps serving from the other.
         cluster.kill("sds1");
         std::fs::write(cluster.dir().join("sds1/device1"), vec![7; 1 << 20]).expect("its process is dead");
-        let again = cluster.by_hand("sds1");
+        let again = cluster.start_daemon("sds1");
         let one_serves = |rows: &Value| {
             let serves = |path: &str, serves: bool| {
                 let is_it = |row: &&Value| row["path"].as_str().is_some_and(|of| of.ends_with(path));
@@ -51,24 +53,26 @@ fn lost_disks_and_servers_are_replaced_by_those_that_are_left() {
             };
             serves("device0", true) && serves("device1", false)
         };
-        until(&cluster, "device list --sds sds1", one_serves);
+        wait_for_json(&cluster, "device list --sds sds1", one_serves);
         gone.extend(devices(&cluster, "sds1", false));
-        until(&cluster, "pg list", |rows| whole_without(rows, &gone));
+        wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &gone));
         // A server fails, and another one after the rebuild has finished.
         for name in ["sds2", "sds3"] {
             gone.extend(devices(&cluster, name, true));
             cluster.kill(name);
-            until(&cluster, "pg list", |rows| whole_without(rows, &gone));
-            until(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
+            wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &gone));
+            wait_for_json(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
         }
         again
     });
-    expect_kept(&mut reader, KEPT);
+    expect_static_data(&mut reader, STATIC_CHUNKS);
 
     // Both servers return to PGs that no longer include them.
-    let _others = [cluster.by_hand("sds2"), cluster.by_hand("sds3")];
-    until(&cluster, "sds list", |rows| rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true)));
-    expect_kept(&mut reader, KEPT);
+    let _others = [cluster.start_daemon("sds2"), cluster.start_daemon("sds3")];
+    wait_for_json(&cluster, "sds list", |rows| {
+        rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true))
+    });
+    expect_static_data(&mut reader, STATIC_CHUNKS);
 }
 
 /// Adds a device to the configuration of a running server, and sends SIGHUP.
@@ -81,17 +85,17 @@ fn add_device(cluster: &Cluster, process: &str, path: &std::path::Path) {
 }
 
 #[test]
-fn a_running_server_takes_another_device_in_and_refuses_a_bad_one() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
+fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
     cluster.expect(0, "settings set lead.return_ms=1000");
     let mut reader = disk(&cluster);
-    keep(&mut reader, KEPT);
-    let (pid, life) = (cluster.pid("sds1"), cluster.registrations("sds1"));
+    write_static_data(&mut reader, STATIC_CHUNKS);
+    let (pid, registrations) = (cluster.pid("sds1"), cluster.registrations("sds1"));
     under_io(&cluster, || {
         let (good, bad) = (cluster.dir().join("sds1/another"), cluster.dir().join("sds1/bad"));
         std::fs::write(&bad, vec![7; 64 << 20]).expect("a file");
         add_device(&cluster, "sds1", &bad);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let said = format!("server sds1: {} is refused", bad.display());
         loop {
             let told = stderr(&cluster.run("device stats --sds sds1", &[]));
@@ -102,38 +106,38 @@ fn a_running_server_takes_another_device_in_and_refuses_a_bad_one() {
             std::thread::sleep(Duration::from_millis(200));
         }
         add_device(&cluster, "sds1", &good);
-        until(&cluster, "device list --sds sds1", |rows| {
+        wait_for_json(&cluster, "device list --sds sds1", |rows| {
             rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
         });
         // The new device gets its share: half of its server's 64 replicas.
         let id = devices(&cluster, "sds1", true)[1];
-        until(&cluster, "pg list", |rows| {
+        wait_for_json(&cluster, "pg list", |rows| {
             let on = format!("sds1/{id}");
             let has =
                 |row: &Value| row["in_sync"].as_array().is_some_and(|copies| copies.iter().any(|copy| copy == &on));
             rows.as_array().is_some_and(|rows| rows.iter().filter(|row| has(row)).count() >= 24)
         });
-        until(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
+        wait_for_json(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
     });
-    assert_eq!((cluster.pid("sds1"), cluster.registrations("sds1")), (pid, life), "it is the same process");
-    expect_kept(&mut reader, KEPT);
+    assert_eq!((cluster.pid("sds1"), cluster.registrations("sds1")), (pid, registrations), "it is the same process");
+    expect_static_data(&mut reader, STATIC_CHUNKS);
     // After a restart the new device is still in service, and the bad one is still refused.
     cluster.kill("sds1");
-    let _again = cluster.by_hand("sds1");
+    let _again = cluster.start_daemon("sds1");
     // Wait for the new registration first: until then the MDM may not know that the old process died.
-    until(&cluster, "health", |_| cluster.registrations("sds1") > life);
-    until(&cluster, "device list --sds sds1", |rows| {
+    wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
+    wait_for_json(&cluster, "device list --sds sds1", |rows| {
         rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
     });
-    until(&cluster, "pg list", |rows| whole_without(rows, &[]));
-    expect_kept(&mut reader, KEPT);
+    wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &[]));
+    expect_static_data(&mut reader, STATIC_CHUNKS);
 }
 
 #[test]
 fn a_removed_disk_that_is_still_configured_keeps_no_other_from_serving() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
     let both_serve = |what| {
-        until(&cluster, "device list --sds sds1", |rows| {
+        wait_for_json(&cluster, "device list --sds sds1", |rows| {
             rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
         });
         assert_eq!(devices(&cluster, "sds1", true).len(), 2, "{what}");
@@ -144,47 +148,47 @@ fn a_removed_disk_that_is_still_configured_keeps_no_other_from_serving() {
     cluster.expect(0, &format!("device drain {old} --wait"));
     cluster.expect(0, &format!("device remove {old} --yes"));
 
-    let life = cluster.registrations("sds1");
+    let registrations = cluster.registrations("sds1");
     add_device(&cluster, "sds1", &cluster.dir().join("sds1/new"));
     both_serve("the new one in its place");
     cluster.kill("sds1");
-    let _again = cluster.by_hand("sds1");
-    until(&cluster, "health", |_| cluster.registrations("sds1") > life);
+    let _again = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
     both_serve("after a restart");
 }
 
 #[test]
 fn a_disk_that_is_missing_at_the_start_is_reported_and_serves_once_it_appears() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
     let both_serve = |rows: &Value| {
         rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
     };
     let [path, detached, attached] =
         ["by-id", "detached", "attached"].map(|name| cluster.dir().join("sds1").join(name));
     add_device(&cluster, "sds1", &path);
-    until(&cluster, "device list --sds sds1", both_serve);
+    wait_for_json(&cluster, "device list --sds sds1", both_serve);
     let before = devices(&cluster, "sds1", true);
 
     cluster.kill("sds1");
     std::fs::rename(&path, &detached).expect("its process is dead");
     std::os::unix::fs::symlink(&attached, &path).expect("the name is free");
-    let _restarted = cluster.by_hand("sds1");
-    until(&cluster, "device list --sds sds1", |rows| rows.to_string().contains("the disk is missing"));
+    let _restarted = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "device list --sds sds1", |rows| rows.to_string().contains("the disk is missing"));
     assert!(cluster.expect(0, "status").contains("the disk is missing"));
 
     std::fs::rename(&detached, &attached).expect("the disk appears");
-    until(&cluster, "device list --sds sds1", both_serve);
+    wait_for_json(&cluster, "device list --sds sds1", both_serve);
     assert_eq!(devices(&cluster, "sds1", true), before);
 }
 
 /// Returns the index of the first block in `file` that equals `wanted`.
-fn place_of(file: &[u8], wanted: &[u8]) -> Option<usize> {
+fn block_index(file: &[u8], wanted: &[u8]) -> Option<usize> {
     file.chunks_exact(BLOCK as usize).position(|found| found == wanted)
 }
 
 #[test]
-fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
+fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
     cluster.expect(0, "settings set scrub.rate_mib_s=0");
     let mut writer = disk(&cluster);
     for n in 0..16 {
@@ -192,7 +196,7 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
         writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("all is well");
     }
     // Corrupt one replica of each of two blocks.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut rotten: Vec<(std::path::PathBuf, u64)> = Vec::new();
     while rotten.len() < 2 {
         assert!(Instant::now() < deadline, "the blocks never came to the data areas: {rotten:?}");
@@ -200,7 +204,7 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
         for stamp in [1_003, 1_011] {
             let mut copies = (1..=3).filter_map(|n| {
                 let path = cluster.dir().join(format!("sds{n}/device0"));
-                let place = last_place(&path, &block(stamp))?;
+                let place = last_offset(&path, &block(stamp))?;
                 Some((path, place))
             });
             rotten.extend(copies.next_back());
@@ -211,7 +215,7 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
         let file = std::fs::OpenOptions::new().write(true).open(path).expect("a device is a file");
         std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 512], place + 512).expect("it is ours");
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut found = 0;
     // A block that is still in memory is found only by a later scrub that reads it from disk.
     while found < 2 {
@@ -222,7 +226,7 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
         found += pool["scrub_bad_blocks"].as_u64().expect("a number");
         assert!(Instant::now() < deadline, "{pool}");
     }
-    until(&cluster, "event list", |events| {
+    wait_for_json(&cluster, "event list", |events| {
         let said = |event: &Value, what: &str| event["what"].as_str().is_some_and(|said| said.contains(what));
         events.as_array().is_some_and(|events| {
             events.iter().any(|event| event["kind"] == "device.faults" && said(event, "repaired from another replica"))
@@ -239,13 +243,13 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
 }
 
 /// Returns the offset of a block's last occurrence on a device, which is the one in the data area.
-fn last_place(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
+fn last_offset(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
     let file = std::fs::File::open(path).ok()?;
     let length = file.metadata().ok()?.len();
     let mut piece = vec![0; MIB as usize];
     // Read 1 MiB at a time, because the sparse file is large.
     (0..length / MIB).rev().find_map(|n| {
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut piece, n * MIB).ok()?;
-        place_of(&piece, wanted).map(|block| n * MIB + block as u64 * BLOCK)
+        block_index(&piece, wanted).map(|block| n * MIB + block as u64 * BLOCK)
     })
 }

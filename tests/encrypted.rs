@@ -11,7 +11,7 @@ use std::{
 
 use kit::{
     Cluster,
-    io::{BLOCK, PATIENCE, disk_of, eventually, until},
+    io::{BLOCK, TIMEOUT, disk_of, eventually, wait_for_json},
     search, stderr,
 };
 use pflex_jepsen::nbd::{NbdClient, NbdError};
@@ -41,7 +41,7 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     cluster.expect(0, "volume map payroll sdc1");
 
     // Without the key the client refuses this volume, and still serves the others.
-    let is_refused = || matches!(NbdClient::open(cluster.at(8005), "payroll", PATIENCE), Err(NbdError::Refused { .. }));
+    let is_refused = || matches!(NbdClient::open(cluster.at(8005), "payroll", TIMEOUT), Err(NbdError::Refused { .. }));
     assert!(is_refused(), "no key, no volume");
     drop(disk_of(&cluster, "demo"));
 
@@ -113,14 +113,14 @@ fn a_wrong_key_is_named_until_the_client_gets_the_right_one() {
     refused(&cluster, &create(key_file(&cluster, "c.key", "c")), "another key");
     refused(&cluster, "volume map payroll sdc1 --wait --timeout 2m", "another key");
     let is_named = |json: &serde_json::Value| json.to_string().contains("cannot open volume payroll: the volume's key");
-    until(&cluster, "status", is_named);
+    wait_for_json(&cluster, "status", is_named);
     cluster.expect(8, "status --check");
-    until(&cluster, "why volume payroll", is_named);
-    until(&cluster, "why sdc sdc1", is_named);
+    wait_for_json(&cluster, "why volume payroll", is_named);
+    wait_for_json(&cluster, "why sdc sdc1", is_named);
 
     key_file(&cluster, "client.key", "ab");
     cluster.expect(0, "volume map payroll sdc1 --wait --timeout 2m");
-    until(&cluster, "status", |json| !is_named(json));
+    wait_for_json(&cluster, "status", |json| !is_named(json));
 }
 
 #[test]
@@ -148,7 +148,9 @@ fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
 
     key_file(&cluster, "client.key", "ba");
     let dry_run = rotate("payroll --dry-run");
-    until(&cluster, &dry_run, |rows| rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["key"] == "old")));
+    wait_for_json(&cluster, &dry_run, |rows| {
+        rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["key"] == "old"))
+    });
     let rotated = cluster.json(&rotate("payroll -o json"));
     let rotated: Vec<_> = rotated.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();
     assert_eq!(rotated, ["new"; 3]);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kit::{
     Cluster,
-    io::{MIB, block, disk, expect_block, until},
+    io::{MIB, block, disk, expect_block, wait_for_json},
 };
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ const CHUNKS: u64 = 1_000;
 /// An offset beyond the range that the large writes fill.
 const JOURNAL: u64 = 1_010 * MIB;
 
-fn says(status: &Value, health: &str, severity: &str, part: &str) -> bool {
+fn has_pool_reason(status: &Value, health: &str, severity: &str, part: &str) -> bool {
     let reasons = status["reasons"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_it = |reason: &Value| {
         reason["object"] == "pool default"
@@ -29,7 +29,7 @@ fn says(status: &Value, health: &str, severity: &str, part: &str) -> bool {
 }
 
 #[test]
-fn a_full_pool_is_told_of_and_lives() {
+fn a_full_pool_is_reported_and_recovers_after_trim() {
     let cluster = Cluster::start();
     let made = cluster.run("volume create more --size 3GiB", &[]);
     assert!(kit::stderr(&made).contains("is over-committed: 4 GiB provisioned"), "{}", kit::stderr(&made));
@@ -43,9 +43,9 @@ fn a_full_pool_is_told_of_and_lives() {
                 written.store(n + 1, Ordering::Relaxed);
             }
         });
-        until(&cluster, "status", |status| says(status, "critical", "critical", "it is full"));
+        wait_for_json(&cluster, "status", |status| has_pool_reason(status, "critical", "critical", "it is full"));
         cluster.expect(8, "status --check");
-        until(&cluster, "why volume demo", |why| why.to_string().contains("it is full"));
+        wait_for_json(&cluster, "why volume demo", |why| why.to_string().contains("it is full"));
         let fills = written.load(Ordering::Relaxed);
         assert!((500..CHUNKS).contains(&fills), "the writer waits after {fills} chunks");
 
@@ -61,14 +61,14 @@ fn a_full_pool_is_told_of_and_lives() {
         expect_block(&mut disk, 299 * MIB, 0);
         disk.trim(300 * MIB, 500 << 20).expect("deleting always gets through");
     });
-    until(&cluster, "status", |status| {
+    wait_for_json(&cluster, "status", |status| {
         status["health"] == "ok" && status["reasons"].as_array().is_some_and(Vec::is_empty)
     });
     let told = |events: &Value| {
         let rooms = events.as_array().into_iter().flatten().filter(|event| event["kind"] == "pool.room");
         rooms.map(|event| event["severity"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>()
     };
-    until(&cluster, "event list --limit 500", |events| {
+    wait_for_json(&cluster, "event list --limit 500", |events| {
         let told = told(events);
         told.contains(&"critical".to_owned()) && told.last().is_some_and(|last| last == "info")
     });

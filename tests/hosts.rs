@@ -27,7 +27,7 @@ trap 'finish $? "$BASH_COMMAND"' EXIT
 "#;
 
 /// Certificates and configurations are written by hand.
-const STORY: &str = r#"
+const MANUAL_SETUP: &str = r#"
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
 
 members() {
@@ -495,7 +495,7 @@ fn certificates(dir: &Path) {
 }
 
 /// Runs a script in its own network namespace and returns its output, or `None` if namespaces are unavailable.
-fn told(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
+fn run_script(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
     if !has_namespaces {
@@ -520,10 +520,10 @@ fn told(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
 }
 
 #[test]
-fn three_hosts_with_certificates_become_a_cluster_that_takes_nothing_in_plain_text() {
+fn a_cluster_with_manual_certificates_refuses_plain_text() {
     let dir = tempfile::tempdir().unwrap();
     certificates(dir.path());
-    let Some(said) = told(STORY, dir.path(), &["mdm1", "sds1", "sdc1"]) else { return };
+    let Some(said) = run_script(MANUAL_SETUP, dir.path(), &["mdm1", "sds1", "sdc1"]) else { return };
     assert!(said.contains("secured and well") && said.contains("db"), "{said}");
 }
 
@@ -531,7 +531,7 @@ fn three_hosts_with_certificates_become_a_cluster_that_takes_nothing_in_plain_te
 fn three_hosts_become_a_cluster_by_init_and_tokens_and_nobody_else_gets_in() {
     let dir = tempfile::tempdir().unwrap();
     let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "mgmt1", "health", "thief"];
-    let Some(said) = told(JOINING, dir.path(), &logs) else { return };
+    let Some(said) = run_script(JOINING, dir.path(), &logs) else { return };
     assert!(said.contains("joined and well"), "{said}");
 }
 
@@ -539,7 +539,7 @@ fn three_hosts_become_a_cluster_by_init_and_tokens_and_nobody_else_gets_in() {
 fn a_cluster_in_plain_text_is_secured_by_one_command_while_io_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sds3", "sdc1", "mgmt1"];
-    let Some(said) = told(SECURING, dir.path(), &logs) else { return };
+    let Some(said) = run_script(SECURING, dir.path(), &logs) else { return };
     assert!(said.contains("encrypted and well") && said.contains("db"), "{said}");
 }
 
@@ -559,7 +559,7 @@ fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
     let Some(story) = with_faketime(CLOCKS) else { return };
     let dir = tempfile::tempdir().unwrap();
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sdc1", "sdc2", "mgmt1"];
-    let Some(said) = told(&story, dir.path(), &logs) else { return };
+    let Some(said) = run_script(&story, dir.path(), &logs) else { return };
     assert!(said.contains("back and well"), "{said}");
 }
 
@@ -567,6 +567,6 @@ fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
 fn a_cluster_with_tls_comes_back_from_servers_that_no_backup_knows() {
     let Some(story) = with_faketime(LOST_MDMS) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let Some(said) = told(&story, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
+    let Some(said) = run_script(&story, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
     assert!(said.contains("rebuilt and well") && said.contains("users and keys"), "{said}");
 }

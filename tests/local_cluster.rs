@@ -11,7 +11,7 @@ use std::{
 use pflex_jepsen::nbd::NbdClient;
 
 /// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 use kit::{Cluster, stderr};
 
@@ -20,7 +20,7 @@ fn is_empty(dir: &Path) -> bool {
 }
 
 #[test]
-fn a_cluster_is_made_used_hurt_continued_and_wiped() {
+fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     let cluster = Cluster::start();
 
     // A new cluster is healthy, has the documented objects, and is reachable through context `local`.
@@ -98,7 +98,7 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     // A longer outage creates a rebuild automatically, which waits for the server to return.
     assert_eq!(cluster.json("rebuild list --unfinished -o json").as_array().map(Vec::len), Some(0));
     cluster.kill("sds1");
-    let waits = cluster.until("rebuild list --unfinished", |rows| rows[0]["state"] == "waiting");
+    let waits = cluster.wait_for_json("rebuild list --unfinished", |rows| rows[0]["state"] == "waiting");
     let words = format!(
         "server sds1 is down; no other fault domain has a device in service for {} replicas",
         waits[0]["copies_left"].as_u64().expect("a count")
@@ -106,7 +106,7 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     assert_eq!(waits[0]["waits_for"], serde_json::json!([words]), "{waits}");
     assert!(cluster.run("status", &[]).stdout.windows(8).any(|part| part == b"rebuild:"));
     cluster.up(0);
-    let done = cluster.until("rebuild show default", |row| row["state"] == "done");
+    let done = cluster.wait_for_json("rebuild show default", |row| row["state"] == "done");
     assert_eq!((&done["id"], &done["groups_left"]), (&waits[0]["id"], &serde_json::json!(0)), "{done}");
     assert_eq!(done["groups_done"], waits[0]["groups_left"], "{done}");
     cluster.expect(3, "rebuild list --pool nowhere");
@@ -114,10 +114,10 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
 
     // A manual start races with `up`: the first process wins, and `up` accepts either.
     cluster.kill("sds1");
-    let by_hand = cluster.by_hand("sds1");
+    let by_hand = cluster.start_daemon("sds1");
     cluster.up(0);
     // The MDM may or may not notice the crash before the restart. Either way the cluster recovers.
-    cluster.until_well("status --check");
+    cluster.wait_for_success("status --check");
     drop(by_hand);
     cluster.up(0);
 
@@ -149,8 +149,8 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
 /// `up` starts only this directory's processes that still belong to the cluster, and does not wait for problems that it
 /// cannot fix.
 #[test]
-fn up_leaves_removed_servers_alone_and_waits_for_none_of_others() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
+fn up_skips_removed_servers_and_does_not_wait_for_foreign_ones() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
     cluster.expect(0, "sds drain sds3 --wait --timeout 60s");
     cluster.expect(0, "sds remove sds3 --yes");
     cluster.expect(0, &format!("down --dir {}", cluster.dir().display()));
@@ -174,8 +174,8 @@ fn up_leaves_removed_servers_alone_and_waits_for_none_of_others() {
 
 impl Cluster {
     /// Polls a command until its JSON output satisfies `wanted`. Failures are retried.
-    fn until(&self, words: &str, wanted: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_for_json(&self, words: &str, wanted: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let output = self.run(words, &["-o", "json"]);
             let json = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -188,8 +188,8 @@ impl Cluster {
     }
 
     /// Polls a command until it succeeds.
-    fn until_well(&self, words: &str) {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_for_success(&self, words: &str) {
+        let deadline = Instant::now() + TIMEOUT;
         while self.run(words, &[]).status.code() != Some(0) {
             assert!(Instant::now() < deadline, "pflex {words}: {}", stderr(&self.run(words, &[])));
             std::thread::sleep(Duration::from_millis(100));
@@ -200,7 +200,7 @@ impl Cluster {
         let config = std::fs::read_to_string(self.dir().join("sdc1/config.toml")).expect("`up` made it");
         let config: toml::Table = config.parse().expect("TOML");
         let address = config["nbd"].as_str().expect("an address").parse::<std::net::SocketAddr>().expect("an address");
-        NbdClient::open(address, "demo", PATIENCE).expect("the volume is there")
+        NbdClient::open(address, "demo", TIMEOUT).expect("the volume is there")
     }
 
     fn read(&self) -> u8 {
@@ -215,7 +215,7 @@ impl Cluster {
     }
 }
 
-fn all_groups(rows: &serde_json::Value, wanted: impl Fn(&serde_json::Value) -> bool) -> bool {
+fn all_pgs(rows: &serde_json::Value, wanted: impl Fn(&serde_json::Value) -> bool) -> bool {
     rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(wanted))
 }
 
@@ -231,7 +231,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
 
     // sds2 dies and leaves every in-sync set, and then misses an acknowledged write.
     cluster.kill("sds2");
-    cluster.until("pg list", |rows| all_groups(rows, |pg| pg["in_sync"].as_array().is_some_and(|m| m.len() == 1)));
+    cluster.wait_for_json("pg list", |rows| all_pgs(rows, |pg| pg["in_sync"].as_array().is_some_and(|m| m.len() == 1)));
     cluster.write(2);
 
     // Restore the MDM from the backup, in which sds2 is in sync. sds1 and the client keep running.
@@ -240,16 +240,16 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
     cluster.expect(2, &format!("cluster restore {backup} --config {config}"));
     cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
-    let stale = cluster.by_hand("sds2");
-    let _mdm = cluster.by_hand("mdm1");
-    let status = cluster.until("cluster status", |status| status["recovering"] == true);
+    let stale = cluster.start_daemon("sds2");
+    let _mdm = cluster.start_daemon("mdm1");
+    let status = cluster.wait_for_json("cluster status", |status| status["recovering"] == true);
     assert!(status["generation"].as_u64() > generation);
-    cluster.until("cluster status", |status| status["awaited_sds"].as_array().is_some_and(Vec::is_empty));
+    cluster.wait_for_json("cluster status", |status| status["awaited_sds"].as_array().is_some_and(Vec::is_empty));
     assert!(cluster.expect(0, "why cluster").contains("recovering"));
     cluster.expect(4, "cluster end-recovery --without sds2 --yes");
     cluster.expect(0, "cluster end-recovery");
     assert_eq!(cluster.read(), 2, "the stale copy was served");
-    cluster.until_well("status --check");
+    cluster.wait_for_success("status --check");
     assert_eq!(cluster.read(), 2);
 
     // The replicas are equal again, so sds2 alone serves the same data.
@@ -259,21 +259,21 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
 
     // Now the server with the only in-sync replica dies, and returns without its data.
     drop(stale);
-    cluster.until("pg list", |rows| all_groups(rows, |pg| pg["state"] == "unavailable"));
-    let old = cluster.by_hand("sds1");
-    cluster.until("sds show sds1", |sds| sds["status"] == "ACTIVE");
+    cluster.wait_for_json("pg list", |rows| all_pgs(rows, |pg| pg["state"] == "unavailable"));
+    let old = cluster.start_daemon("sds1");
+    cluster.wait_for_json("sds show sds1", |sds| sds["status"] == "ACTIVE");
     cluster.expect(4, "pg force-promote default.0 --copy sds2 --yes");
     let chunk = cluster.json("volume chunks demo --count 1 -o json");
     let pg = chunk[0]["pg"].as_str().expect("a chunk is in a group").to_owned();
     std::fs::remove_dir_all(cluster.dir().join("sds2/data/sds_local.db")).expect("its process is dead");
-    let _emptied = cluster.by_hand("sds2");
+    let _emptied = cluster.start_daemon("sds2");
     // The device may hold the last replica of a PG, so only an operator can reset it.
-    let devices = cluster.until("device list --sds sds2", |rows| rows[0]["refused"].is_string());
+    let devices = cluster.wait_for_json("device list --sds sds2", |rows| rows[0]["refused"].is_string());
     let id = devices[0]["id"].as_u64().expect("a number");
     cluster.expect(0, &format!("device reset {id} --dry-run"));
     cluster.expect(2, &format!("device reset {id}"));
     cluster.expect(0, &format!("device reset {id} --yes"));
-    cluster.until("device list --sds sds2", |rows| rows[0]["in_service"] == true);
+    cluster.wait_for_json("device list --sds sds2", |rows| rows[0]["in_service"] == true);
     assert!(cluster.expect(0, &format!("why pg {pg}")).contains("unavailable"));
     cluster.expect(2, &format!("pg force-promote {pg} --copy sds1"));
     cluster.expect(3, &format!("pg force-promote {pg} --copy sds9 --yes"));
@@ -282,7 +282,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let events = cluster.expect(0, "event list --severity critical");
     assert!(events.contains("forced promotion of the replica on device"), "{events}");
     cluster.write(4);
-    cluster.until(&format!("pg show {pg}"), |pg| pg["state"] == "active");
+    cluster.wait_for_json(&format!("pg show {pg}"), |pg| pg["state"] == "active");
     drop(old);
     assert_eq!(cluster.read(), 4, "the copy that lost its data was filled from the one that was promoted");
 }

@@ -16,7 +16,7 @@ fn tables() -> Vec<Table> {
 
 /// `make metrics-page` sets the variable.
 #[test]
-fn the_page_is_the_sources() {
+fn the_metrics_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/METRICS.md");
     let page = page::render(&tables());
     if std::env::var_os("PFLEX_WRITE_METRICS_PAGE").is_some() {

@@ -26,8 +26,8 @@ fn entries(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_cluster_whose_directories_count_from_zero_goes_on_under_them() {
-    let cluster = Cluster::start_in("", prepare);
+fn a_cluster_with_directories_numbered_from_zero_still_works() {
+    let cluster = Cluster::start_prepared("", prepare);
     let dir = cluster.dir();
     assert_eq!(entries(&dir), ["cluster.toml", "lock", "mdm0", "sdc0", "sds0", "sds1"]);
     let told = format!("{0}/sds0 holds server sds1, {0}/sds1 holds sds2", dir.display());

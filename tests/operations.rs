@@ -12,13 +12,13 @@ use std::{
 use kit::Cluster;
 use pflex_jepsen::nbd::NbdClient;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const BLOCK: u64 = 4_096;
 const BLOCKS: u64 = 1_024;
 
 /// Writes and reads back until `over` is set. Every operation must succeed and every block must match.
 fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
-    let mut disk = NbdClient::open(cluster.at(8005), "demo", PATIENCE).expect("the volume is exported");
+    let mut disk = NbdClient::open(cluster.at(8005), "demo", TIMEOUT).expect("the volume is exported");
     let mut block = vec![0; BLOCK as usize];
     for n in 0_u64.. {
         if over.load(Ordering::Relaxed) {
@@ -47,7 +47,7 @@ fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
 /// A full rotation, until the old secret is dropped one token lifetime later. Takes a little over a minute.
 #[test]
 fn the_secret_is_rotated_under_io_and_no_operation_fails() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let io = scope.spawn(|| io_until(&over, &done, &cluster));
@@ -95,7 +95,7 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
 /// A client's IO stops when its approval is revoked, and resumes when it is approved again.
 #[test]
 fn a_client_without_approval_has_no_io() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
     let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let io = scope.spawn(|| io_until(&over, &done, &cluster));
@@ -124,7 +124,7 @@ fn a_client_without_approval_has_no_io() {
 }
 
 #[test]
-fn garbage_on_every_port_disturbs_nobody() {
+fn garbage_on_every_port_does_not_disturb_io() {
     let cluster = Cluster::start();
     let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
     let processes = ["mdm1", "sds1", "sds2", "sdc1"];
@@ -161,8 +161,8 @@ fn garbage_on_every_port_disturbs_nobody() {
 }
 
 #[test]
-fn five_mdms_lose_two_by_sigkill_and_tell_the_truth() {
-    let cluster = Cluster::start_of("--mdm 5 --sds 2 --sdc 1");
+fn five_mdms_survive_two_kills_and_report_them() {
+    let cluster = Cluster::start_with("--mdm 5 --sds 2 --sdc 1");
     let members = || -> Vec<(u64, String, String)> {
         let status = cluster.json("cluster status");
         let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
@@ -222,7 +222,7 @@ fn a_server_is_down_for_maintenance_and_io_goes_on() {
         while cluster.json("rebuild list --unfinished -o json")[0]["waits_for"]
             != serde_json::json!(["server sds1 is in maintenance"])
         {
-            assert!(began.elapsed() < PATIENCE, "its copies are not missed");
+            assert!(began.elapsed() < TIMEOUT, "its copies are not missed");
             std::thread::sleep(Duration::from_millis(100));
         }
         go_on();
@@ -238,10 +238,10 @@ fn a_server_is_down_for_maintenance_and_io_goes_on() {
 }
 
 /// Whether a port speaks HTTP/2, in which a server's first frame is SETTINGS.
-fn greets(address: std::net::SocketAddr) -> std::io::Result<bool> {
+fn speaks_http2(address: std::net::SocketAddr) -> std::io::Result<bool> {
     use std::io::Read as _;
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(kit::io::PATIENCE))?;
+    stream.set_read_timeout(Some(kit::io::TIMEOUT))?;
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
     let mut frame = [0; 9];
     stream.read_exact(&mut frame)?;
@@ -260,14 +260,14 @@ fn a_flood_of_the_management_port_disturbs_neither_the_control_port_nor_io() {
         }
         // Connections over the limit are closed at once, and the others when their handshake times out.
         for _ in 0..20 {
-            assert!(greets(control).expect("the control port answers"));
+            assert!(speaks_http2(control).expect("the control port answers"));
         }
         let rows = cluster.json("sds list -o json");
         assert!(rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true)), "{rows}");
     });
     // The management port recovers after the flood.
-    let deadline = Instant::now() + kit::io::PATIENCE;
-    while !greets(management).unwrap_or(false) {
+    let deadline = Instant::now() + kit::io::TIMEOUT;
+    while !speaks_http2(management).unwrap_or(false) {
         assert!(Instant::now() < deadline, "the management port never came back");
         std::thread::sleep(Duration::from_millis(100));
     }

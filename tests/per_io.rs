@@ -39,7 +39,7 @@ fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
 
 #[test]
 fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 3 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1");
     cluster.expect(0, "volume create single --size 64MiB --token-mode per-io");
     cluster.expect(0, "volume map single sdc1 --wait");
     let mut first = disk_of(&cluster, VOLUME);
@@ -118,7 +118,7 @@ impl Client {
         };
         let device = number(&cluster.json("device list --sds sds1 -o json")[0], "id");
         let device = DeviceId(device.try_into().expect("small"));
-        let mut forger = Forger::greet(cluster.at(9_700), spy.cluster, device, (sdc, process));
+        let mut forger = Forger::connect(cluster.at(9_700), spy.cluster, device, (sdc, process));
         let generation = Generation { boot, counter: 1, process };
         let (signed, token_key) = secret.sign(&token);
         let request = OpenSession { volume: token.volume, generation, token: signed, renews: None };
@@ -141,16 +141,16 @@ impl Client {
         self.secret.sign(&token).0
     }
 
-    fn read(&mut self, groups: &[u64], chunk: u64, token: &[u8]) -> Result<(), RefusalCode> {
+    fn read(&mut self, pg_epochs: &[u64], chunk: u64, token: &[u8]) -> Result<(), RefusalCode> {
         self.sequence += 1;
         let (vtree, index) = (VtreeId(2), ChunkIndex(chunk));
-        let pg = PgId { pool: PoolId(1), index: pg_of(vtree, index, groups.len().try_into().expect("few")) };
+        let pg = PgId { pool: PoolId(1), index: pg_of(vtree, index, pg_epochs.len().try_into().expect("few")) };
         let io = IoHeader {
             session: self.session,
             session_sequence: self.sequence,
             volume: self.token.volume,
             pg,
-            epoch: Epoch(groups[pg.index.0 as usize]),
+            epoch: Epoch(pg_epochs[pg.index.0 as usize]),
             chunk: ChunkId { vtree, layer: LayerId(0), index },
             offset: 0,
             length: BLOCK.try_into().expect("a block"),
@@ -162,41 +162,41 @@ impl Client {
 
 /// Returns the epoch of each PG.
 fn epochs(cluster: &Cluster) -> Vec<u64> {
-    let groups = cluster.json("pg list -o json");
-    groups.as_array().expect("a list").iter().map(|group| number(group, "epoch")).collect()
+    let pg_epochs = cluster.json("pg list -o json");
+    pg_epochs.as_array().expect("a list").iter().map(|group| number(group, "epoch")).collect()
 }
 
 /// A restart invalidates all earlier tokens, so a server need not persist which ones were used (S21).
 #[test]
-fn a_token_is_taken_once_and_not_by_the_next_life_of_its_device() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 3 --sdc 1");
+fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
+    let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1");
     cluster.expect(0, "volume create single --size 64MiB --token-mode per-io");
     let spy = Spy::register(&cluster);
     let before = cluster.incarnation("sds1");
     let mut client = Client::open(&cluster, &spy, 1);
     let mut ids = 1 << 41..;
     let (chunk, used) = eventually("a chunk that sds1 serves", || {
-        let groups = epochs(&cluster);
+        let pg_epochs = epochs(&cluster);
         (0..64).find_map(|chunk| {
             let token = client.sign(ids.next()?, chunk, before);
-            client.read(&groups, chunk, &token).ok().map(|()| (chunk, token))
+            client.read(&pg_epochs, chunk, &token).ok().map(|()| (chunk, token))
         })
     });
-    let groups = epochs(&cluster);
-    assert_eq!(client.read(&groups, chunk, &used), Err(RefusalCode::NotAllowed), "used");
+    let pg_epochs = epochs(&cluster);
+    assert_eq!(client.read(&pg_epochs, chunk, &used), Err(RefusalCode::NotAllowed), "used");
     let spare = client.sign(ids.next().expect("enough"), chunk, before);
 
     cluster.kill("sds1");
     // `up` would wait for a healthy cluster, which never happens because the spy sends no heartbeats.
-    let _back = cluster.by_hand("sds1");
+    let _back = cluster.start_daemon("sds1");
     let now = eventually("it is back", || Some(cluster.incarnation("sds1")).filter(|now| *now > before));
     let mut client = Client::open(&cluster, &spy, 2);
     for (token, what) in [(&used, "used before"), (&spare, "of before")] {
-        assert_eq!(client.read(&groups, chunk, token), Err(RefusalCode::NotReady), "{what}");
+        assert_eq!(client.read(&pg_epochs, chunk, token), Err(RefusalCode::NotReady), "{what}");
     }
     // A token for the new incarnation is accepted, whichever replica is the primary by now.
     let fresh = client.sign(ids.next().expect("enough"), chunk, now);
-    let taken = client.read(&groups, chunk, &fresh);
+    let taken = client.read(&pg_epochs, chunk, &fresh);
     assert_ne!(taken, Err(RefusalCode::NotAllowed));
-    assert_eq!(client.read(&groups, chunk, &fresh), Err(RefusalCode::NotAllowed), "used");
+    assert_eq!(client.read(&pg_epochs, chunk, &fresh), Err(RefusalCode::NotAllowed), "used");
 }

@@ -11,7 +11,7 @@ use std::{
 
 use kit::{
     Cluster,
-    io::{MIB, PATIENCE, block, eventually, expect_block, until},
+    io::{MIB, TIMEOUT, block, eventually, expect_block, wait_for_json},
     relay::Relay,
 };
 use pflex_jepsen::nbd::NbdClient;
@@ -27,21 +27,21 @@ fn write_all(disk: &mut NbdClient, stamp: u64) {
 }
 
 /// Stops both writers on drop: one by its flag, the other by healing the network.
-struct End<'a>(&'a AtomicBool, [&'a Relay; 2]);
+struct StopWriters<'a>(&'a AtomicBool, [&'a Relay; 2]);
 
-impl Drop for End<'_> {
+impl Drop for StopWriters<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
-        self.1.iter().for_each(|relay| relay.fall_silent(false));
+        self.1.iter().for_each(|relay| relay.drop_all_packets(false));
     }
 }
 
 fn open(cluster: &Cluster, port: u16, volume: &str) -> NbdClient {
-    eventually(&format!("{volume} is exported"), || NbdClient::open(cluster.at(port), volume, PATIENCE).ok())
+    eventually(&format!("{volume} is exported"), || NbdClient::open(cluster.at(port), volume, TIMEOUT).ok())
 }
 
 /// Returns the status reasons that are about clients.
-fn of_clients(status: &Value) -> Vec<String> {
+fn client_reasons(status: &Value) -> Vec<String> {
     let reasons = status["reasons"].as_array().into_iter().flatten();
     let of_clients =
         reasons.filter(|reason| reason["object"].as_str().is_some_and(|object| object.starts_with("sdc ")));
@@ -49,8 +49,8 @@ fn of_clients(status: &Value) -> Vec<String> {
 }
 
 #[test]
-fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reaches() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 2");
+fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 2");
     cluster.expect(0, "volume create near --size 64MiB");
     cluster.expect(0, "volume map near sdc2 --wait");
 
@@ -66,10 +66,10 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
     std::fs::write(&config, text).expect("it is ours");
     // The remembered MDM address would bypass the relay.
     drop(std::fs::remove_file(cluster.dir().join("sdc1/data/mdms")));
-    let _client = cluster.by_hand("sdc1");
+    let _client = cluster.start_daemon("sdc1");
     let mut disk = open(&cluster, 8_005, "demo");
     write_all(&mut disk, 100);
-    until(&cluster, "status", |status| status["health"] == "ok");
+    wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 
     let over = AtomicBool::new(false);
     let longest = thread::scope(|scope| {
@@ -86,14 +86,14 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
             }
             longest
         });
-        second.fall_silent(true);
-        third.fall_silent(true);
+        second.drop_all_packets(true);
+        third.drop_all_packets(true);
         let far = scope.spawn(move || {
             write_all(&mut disk, 200);
             disk
         });
         // Stop both writers even if an assertion fails.
-        let _end = End(&over, [&second, &third]);
+        let _end = StopWriters(&over, [&second, &third]);
         // Some PGs have both replicas on unreachable servers. Their IO stalls, and the cluster must report it.
         let waits = |why: &Value| {
             let causes = why[0]["causes"].as_array().cloned().unwrap_or_default();
@@ -104,22 +104,24 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
             };
             why[0]["state"] == "waiting" && causes.iter().any(names)
         };
-        until(&cluster, "why volume demo", waits);
-        until(&cluster, "status", |status| status["health"] == "degraded" && of_clients(status).len() == 2);
+        wait_for_json(&cluster, "why volume demo", waits);
+        wait_for_json(&cluster, "status", |status| status["health"] == "degraded" && client_reasons(status).len() == 2);
         let is_told =
             |event: &Value| event["what"].as_str().is_some_and(|what| what.contains("cannot reach server sds"));
-        until(&cluster, "event list", |events| events.as_array().is_some_and(|events| events.iter().any(is_told)));
+        wait_for_json(&cluster, "event list", |events| {
+            events.as_array().is_some_and(|events| events.iter().any(is_told))
+        });
         assert!(!far.is_finished(), "what waits does not fail");
 
         // One server is reachable again, so every PG has a reachable replica, which becomes its primary.
-        third.fall_silent(false);
+        third.drop_all_packets(false);
         let mut disk = far.join().expect("all is written");
         let began = Instant::now();
         write_all(&mut disk, 300);
         println!("with one server out of reach: {} writes in {:?}", CHUNKS, began.elapsed());
         (0..CHUNKS).for_each(|chunk| expect_block(&mut disk, chunk * MIB, 300 + chunk));
-        until(&cluster, "status", |status| of_clients(status).len() == 1);
-        until(&cluster, "volume chunks demo", |chunks| {
+        wait_for_json(&cluster, "status", |status| client_reasons(status).len() == 1);
+        wait_for_json(&cluster, "volume chunks demo", |chunks| {
             let chunks = chunks.as_array().cloned().unwrap_or_default();
             !chunks.is_empty() && !chunks.iter().any(|chunk| chunk["primary"].to_string().contains("sds2"))
         });
@@ -133,10 +135,10 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
         "nobody is lost for it: {servers}"
     );
 
-    second.fall_silent(false);
-    until(&cluster, "status", |status| status["health"] == "ok");
+    second.drop_all_packets(false);
+    wait_for_json(&cluster, "status", |status| status["health"] == "ok");
     let led = |chunks: &Value| {
         chunks.as_array().is_some_and(|all| all.iter().any(|one| one["primary"].to_string().contains("sds2")))
     };
-    until(&cluster, "volume chunks demo", led);
+    wait_for_json(&cluster, "volume chunks demo", led);
 }

@@ -31,28 +31,28 @@ fn unpack(sample: &str, into: &Path) {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_goes_on() {
-    goes_on("15f8ebe", 4_351, "", "0.1.0");
+fn upgrades_from_the_first_release() {
+    check_upgrade("15f8ebe", 4_351, "", "0.1.0");
 }
 
 #[test]
-fn a_cluster_of_the_first_build_with_users_goes_on() {
-    goes_on("c8eaa07", 4_321, "ada\n", "0.1.0");
+fn upgrades_from_the_first_build_with_users() {
+    check_upgrade("c8eaa07", 4_321, "ada\n", "0.1.0");
 }
 
 #[test]
-fn a_cluster_of_the_last_build_without_snapshots_goes_on() {
-    goes_on("5d8332d", 4_381, "ada\n", "0.1.0");
+fn upgrades_from_the_last_build_without_snapshots() {
+    check_upgrade("5d8332d", 4_381, "ada\n", "0.1.0");
 }
 
 #[test]
-fn a_cluster_of_the_first_release_with_snapshots_goes_on() {
-    goes_on("bdfb0c3", 4_291, "ada\n", "0.2.0");
+fn upgrades_from_the_first_release_with_snapshots() {
+    check_upgrade("bdfb0c3", 4_291, "ada\n", "0.2.0");
 }
 
 #[test]
-fn a_cluster_of_the_last_release_goes_on() {
-    goes_on("3dc1708", 4_261, "ada\n", "0.3.0");
+fn upgrades_from_the_last_release() {
+    check_upgrade("3dc1708", 4_261, "ada\n", "0.3.0");
 }
 
 struct Sample {
@@ -82,7 +82,7 @@ impl Drop for Sample {
 
 /// Checks that the sample has all its data, upgrades to the current formats, and still has its data after a restart.
 /// Its port offset is below those of the other tests.
-fn goes_on(commit: &str, port_offset: u16, users: &str, release: &str) {
+fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
     unpack(&format!("{commit}.tar.gz"), sample.dir.path());
     let start_and_compare = |export: &str, written: &[u8]| {

@@ -3,17 +3,20 @@
 mod kit;
 
 use kit::{
-    ByHand, Cluster,
-    io::{MIB, PATIENCE, WRITTEN, block, disk, eventually, expect_block, expect_kept, keep, number, under_io, until},
+    Cluster, Daemon,
+    io::{
+        MIB, TIMEOUT, WRITER_RANGE, block, disk, eventually, expect_block, expect_static_data, number, under_io,
+        wait_for_json, write_static_data,
+    },
 };
 use pflex_jepsen::nbd::NbdClient;
 
-const KEPT: u64 = 48;
+const STATIC_CHUNKS: u64 = 48;
 /// The offset of a block that differs in each snapshot, outside the background writer's range.
-const MARK: u64 = WRITTEN + MIB / 2;
+const MARK: u64 = WRITER_RANGE + MIB / 2;
 
 /// Creates the single-replica pool `other` on a new server `sds3`.
-fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> ByHand {
+fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> Daemon {
     cluster.expect(0, &format!("pool create other --domain default --copies 1 --pgs 16 --write-policy {policy}"));
     cluster.expect(0, "sds add sds3 --domain default");
     let dir = cluster.dir();
@@ -27,8 +30,8 @@ fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> ByHand {
     device.insert("size_bytes".into(), i64::try_from(device_bytes).expect("small").into());
     std::fs::create_dir_all(dir.join("sds3")).expect("a directory");
     std::fs::write(dir.join("sds3/config.toml"), config.to_string()).expect("a file");
-    let server = cluster.by_hand("sds3");
-    until(cluster, "sds show sds3", |row| number(row, "pgs_primary") == 16);
+    let server = cluster.start_daemon("sds3");
+    wait_for_json(cluster, "sds show sds3", |row| number(row, "pgs_primary") == 16);
     server
 }
 
@@ -40,8 +43,8 @@ fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
     if cluster.json(&format!("volume show {volume} -o json"))["mappings"][0].is_null() {
         cluster.expect(0, &format!("volume map {volume} sdc1 --access ro"));
     }
-    let mut disk = eventually("the volume is exported", || NbdClient::open(cluster.at(8005), volume, PATIENCE).ok());
-    expect_kept(&mut disk, KEPT);
+    let mut disk = eventually("the volume is exported", || NbdClient::open(cluster.at(8005), volume, TIMEOUT).ok());
+    expect_static_data(&mut disk, STATIC_CHUNKS);
     expect_block(&mut disk, MARK, stamp);
 }
 
@@ -49,7 +52,7 @@ fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
 /// snapshot `b`.
 fn make_history(cluster: &Cluster) -> NbdClient {
     let mut disk = disk(cluster);
-    keep(&mut disk, KEPT);
+    write_static_data(&mut disk, STATIC_CHUNKS);
     mark(&mut disk, 1);
     cluster.expect(0, "snapshot create demo@a");
     disk.trim(MARK, 4096).expect("all is well");
@@ -85,18 +88,18 @@ fn a_volume_moves_to_a_writeback_pool_and_back_under_io() {
 
 #[test]
 fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let third = add_pool(&cluster, "sync", 1 << 30);
     make_history(&cluster);
     drop(third);
     let _third = under_io(&cluster, || {
         cluster.expect(0, "volume move demo --pool other");
-        until(&cluster, "volume move demo --status", |row| row["trouble"].is_string());
+        wait_for_json(&cluster, "volume move demo --status", |row| row["trouble"].is_string());
         cluster.expect(4, "snapshot delete demo@a --yes");
-        let third = cluster.by_hand("sds3");
+        let third = cluster.start_daemon("sds3");
         cluster.kill(&format!("mdm{}", cluster.json("cluster status -o json")["leader"]));
         cluster.kill("sds1");
-        until(&cluster, "volume move demo --status", |row| row["pool"] == "other");
+        wait_for_json(&cluster, "volume move demo --status", |row| row["pool"] == "other");
         third
     });
     expect_history(&cluster);
@@ -106,7 +109,7 @@ fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
 }
 
 #[test]
-fn a_move_into_a_pool_without_room_is_called_off_and_frees_what_it_took() {
+fn a_move_into_a_full_pool_is_cancelled_and_frees_its_space() {
     let cluster = Cluster::start();
     let third = add_pool(&cluster, "sync", 256 * MIB);
     let [mut large, mut small] = ["large", "small"].map(|volume| {
@@ -117,21 +120,21 @@ fn a_move_into_a_pool_without_room_is_called_off_and_frees_what_it_took() {
     let moved = |volume: &str| cluster.run(&format!("volume move {volume} --pool other --wait"), &[]).status.code();
 
     // The volume fits when its move is admitted, and outgrows the pool while the pool's server is down.
-    keep(&mut large, 1);
+    write_static_data(&mut large, 1);
     drop(third);
     cluster.expect(0, "volume move large --pool other");
     let data = block(1).repeat(256);
-    (0..200).for_each(|chunk| large.write(WRITTEN + chunk * MIB, &data, false).expect("all is well"));
-    keep(&mut large, 200);
-    let _third = cluster.by_hand("sds3");
+    (0..200).for_each(|chunk| large.write(WRITER_RANGE + chunk * MIB, &data, false).expect("all is well"));
+    write_static_data(&mut large, 200);
+    let _third = cluster.start_daemon("sds3");
     let is_cancelled = || cluster.expect(0, "event list -o json").contains("the target pool is out of space");
     eventually("the move is cancelled", || is_cancelled().then_some(()));
     assert_eq!(moved("large"), Some(4));
-    expect_kept(&mut large, 200);
+    expect_static_data(&mut large, 200);
 
-    keep(&mut small, 32);
+    write_static_data(&mut small, 32);
     eventually("the room is back", || (moved("small") == Some(0)).then_some(()));
-    expect_kept(&mut small, 32);
+    expect_static_data(&mut small, 32);
 }
 
 fn back_up(cluster: &Cluster) -> String {
@@ -141,18 +144,18 @@ fn back_up(cluster: &Cluster) -> String {
 }
 
 /// Removes the only MDM's store, and restores it from a backup.
-fn restore(cluster: &Cluster, backup: &str) -> ByHand {
+fn restore(cluster: &Cluster, backup: &str) -> Daemon {
     cluster.kill("mdm1");
     std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
     cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
-    let mdm = cluster.by_hand("mdm1");
-    until(cluster, "cluster status", |status| status["recovering"] == true);
+    let mdm = cluster.start_daemon("mdm1");
+    wait_for_json(cluster, "cluster status", |status| status["recovering"] == true);
     mdm
 }
 
 fn end_recovery(cluster: &Cluster) {
-    until(cluster, "cluster status", |status| status["awaited_sds"].as_array().is_some_and(Vec::is_empty));
+    wait_for_json(cluster, "cluster status", |status| status["awaited_sds"].as_array().is_some_and(Vec::is_empty));
     cluster.expect(0, "cluster end-recovery");
 }
 
@@ -167,12 +170,12 @@ fn a_volume_survives_the_restore_in_a_pool_and_on_a_server_that_the_backup_lacks
     drop(third);
 
     let _mdm = restore(&cluster, &backup);
-    until(&cluster, "cluster status", |status| status["awaited_sds"] == serde_json::json!(["sds3"]));
+    wait_for_json(&cluster, "cluster status", |status| status["awaited_sds"] == serde_json::json!(["sds3"]));
     let refusal = kit::stderr(&cluster.run("cluster end-recovery", &[]));
     assert!(refusal.contains("nowhere else: demo") && refusal.contains("--without sds3"), "{refusal}");
     // The procedure of 0.3.0 needed this step.
     cluster.expect(0, "sds add sds3 --domain default");
-    let _third = cluster.by_hand("sds3");
+    let _third = cluster.start_daemon("sds3");
     end_recovery(&cluster);
     assert_eq!(cluster.json("volume show demo -o json")["pool"], "other");
     expect_history(&cluster);
@@ -182,7 +185,7 @@ fn a_volume_survives_the_restore_in_a_pool_and_on_a_server_that_the_backup_lacks
 
 #[test]
 fn a_volume_survives_the_restore_on_a_device_that_went_to_a_new_pool() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1 --devices 2");
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1 --devices 2");
     let backup = back_up(&cluster);
     cluster.expect(0, "pool create other --domain default --copies 1 --pgs 8");
     let device = &cluster.json("device list --sds sds1 -o json")[1]["id"];
@@ -198,7 +201,7 @@ fn a_volume_survives_the_restore_on_a_device_that_went_to_a_new_pool() {
 }
 
 #[test]
-fn layers_of_after_the_backup_return_with_servers_that_were_given_up() {
+fn layers_newer_than_the_backup_return_with_late_servers() {
     let cluster = Cluster::start();
     let backup = back_up(&cluster);
     // sds1 misses all later writes, but is in sync according to the backup.
@@ -210,16 +213,16 @@ fn layers_of_after_the_backup_return_with_servers_that_were_given_up() {
     let _mdm = restore(&cluster, &backup);
     let ended = cluster.run("cluster end-recovery --without sds1 --without sds2 --yes", &[]);
     assert!(ended.status.success() && !kit::stderr(&ended).contains("deleted"), "{ended:?}");
-    let _stale = cluster.by_hand("sds1");
+    let _stale = cluster.start_daemon("sds1");
     let status = || String::from_utf8_lossy(&cluster.run("status", &[]).stdout).into_owned();
     eventually("status names the missing server", || status().contains("waiting for sds2").then_some(()));
-    let _newest = cluster.by_hand("sds2");
-    until(&cluster, "snapshot list", |rows| rows[1].is_object());
+    let _newest = cluster.start_daemon("sds2");
+    wait_for_json(&cluster, "snapshot list", |rows| rows[1].is_object());
     expect_history(&cluster);
 }
 
 #[test]
-fn snapshots_clones_and_moves_of_after_a_backup_survive_the_restore_of_the_mdms() {
+fn snapshots_clones_and_moves_newer_than_a_backup_survive_its_restore() {
     let cluster = Cluster::start();
     cluster.expect(0, "snapshot create demo@deleted");
     let backup = back_up(&cluster);
@@ -241,11 +244,13 @@ fn snapshots_clones_and_moves_of_after_a_backup_survive_the_restore_of_the_mdms(
 fn a_move_in_a_restored_cluster_frees_the_old_pool() {
     let cluster = Cluster::start();
     let _third = add_pool(&cluster, "sync", 1 << 30);
-    keep(&mut disk(&cluster), KEPT);
+    write_static_data(&mut disk(&cluster), STATIC_CHUNKS);
     let _mdm = restore(&cluster, &back_up(&cluster));
     end_recovery(&cluster);
     cluster.expect(0, "volume move demo --pool other --wait");
     let holds_data = |device: &&serde_json::Value| number(device, "used_bytes") > 0;
-    until(&cluster, "device stats", |rows| rows.as_array().is_some_and(|it| it.iter().filter(holds_data).count() == 1));
-    expect_kept(&mut disk(&cluster), KEPT);
+    wait_for_json(&cluster, "device stats", |rows| {
+        rows.as_array().is_some_and(|it| it.iter().filter(holds_data).count() == 1)
+    });
+    expect_static_data(&mut disk(&cluster), STATIC_CHUNKS);
 }

@@ -10,12 +10,12 @@ use std::{
 
 use kit::{
     Cluster,
-    io::{PATIENCE, eventually},
+    io::{TIMEOUT, eventually},
 };
 use pflex_jepsen::nbd::NbdClient;
 
 /// The length of the MDM outage. A token is valid for 60 s, of which at least 45 s remain.
-const AWAY: Duration = Duration::from_secs(30);
+const OUTAGE: Duration = Duration::from_secs(30);
 const BLOCK: usize = 4096;
 
 fn write(disk: &mut NbdClient, stamp: u64) {
@@ -23,16 +23,16 @@ fn write(disk: &mut NbdClient, stamp: u64) {
     disk.write(stamp % 1000 * BLOCK as u64, &block, false).unwrap_or_else(|error| panic!("write {stamp}: {error}"));
 }
 
-fn is_there(disk: &mut NbdClient, stamp: u64) {
+fn expect_stamp(disk: &mut NbdClient, stamp: u64) {
     let mut read = vec![0; BLOCK];
     disk.read(stamp % 1000 * BLOCK as u64, &mut read).unwrap_or_else(|error| panic!("read {stamp}: {error}"));
     assert!(read == stamp.to_le_bytes().repeat(BLOCK / 8), "block {stamp} is not as it was written");
 }
 
 /// A client process started from a given configuration, and killed on drop.
-struct Copied(Child);
+struct ClientProcess(Child);
 
-impl Drop for Copied {
+impl Drop for ClientProcess {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
@@ -44,9 +44,9 @@ fn kill_mdms(cluster: &Cluster) {
 }
 
 #[test]
-fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_not() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
-    let open = || NbdClient::open(cluster.at(8005), "demo", PATIENCE).ok();
+fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
+    let open = || NbdClient::open(cluster.at(8005), "demo", TIMEOUT).ok();
     let mut disk = eventually("the volume is exported", open);
     (0..50).for_each(|stamp| write(&mut disk, stamp));
     let stats = || cluster.json("sdc stats sdc1 -o json")[0].clone();
@@ -60,14 +60,14 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
     let mut written = 50;
     let mut use_it = || {
         write(&mut disk, written);
-        is_there(&mut disk, written);
+        expect_stamp(&mut disk, written);
         written += 1;
         std::thread::sleep(Duration::from_millis(5));
     };
-    while away.elapsed() < AWAY {
+    while away.elapsed() < OUTAGE {
         use_it();
     }
-    let mdms: Vec<_> = (1..=3).map(|n| cluster.by_hand(&format!("mdm{n}"))).collect();
+    let mdms: Vec<_> = (1..=3).map(|n| cluster.start_daemon(&format!("mdm{n}"))).collect();
     let old = modified();
     eventually("a newer token is kept", || {
         use_it();
@@ -105,7 +105,7 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
         let log = std::fs::File::create(copy.join("log")).expect("it is ours");
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(["sdc", "--config"]).arg(copy.join("config.toml")).env_clear().stdin(Stdio::null());
-        let _copied = Copied(command.stderr(log).spawn().expect("the binary runs"));
+        let _copied = ClientProcess(command.stderr(log).spawn().expect("the binary runs"));
         let refused = scope.spawn(move || {
             eventually("the copy says why it waits", || {
                 let log = std::fs::read_to_string(copy.join("log")).unwrap_or_default();
@@ -116,15 +116,15 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
         let log = std::fs::File::create(cluster.dir().join("sdc1/log-again")).expect("it is ours");
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(["sdc", "--config"]).arg(cluster.dir().join("sdc1/config.toml")).env_clear().stdin(Stdio::null());
-        let _client = Copied(command.stderr(log).spawn().expect("the binary runs"));
+        let _client = ClientProcess(command.stderr(log).spawn().expect("the binary runs"));
         let mut disk = eventually("the killed client serves again", open);
         let mut read: Vec<_> = (written.saturating_sub(900)..written).collect();
         read.retain(|stamp| *stamp > 0);
-        read.iter().for_each(|stamp| is_there(&mut disk, *stamp));
+        read.iter().for_each(|stamp| expect_stamp(&mut disk, *stamp));
         let resumed = written + 10_000;
         for stamp in resumed..resumed + 100 {
             write(&mut disk, stamp);
-            is_there(&mut disk, stamp);
+            expect_stamp(&mut disk, stamp);
         }
         refused.join().expect("the copy was refused");
         let nobody = NbdClient::open(cluster.at(8305), "demo", Duration::from_secs(1));
@@ -132,13 +132,13 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
         drop(_copied);
 
         // The MDMs return. The client registers and gets new tokens, and IO continues on the same connection.
-        let _mdms: Vec<_> = (1..=3).map(|n| cluster.by_hand(&format!("mdm{n}"))).collect();
+        let _mdms: Vec<_> = (1..=3).map(|n| cluster.start_daemon(&format!("mdm{n}"))).collect();
         eventually("the MDMs are back", || cluster.run("cluster status", &[]).status.success().then_some(()));
         let asked = modified();
         eventually("it has newer tokens", || (modified() > asked).then_some(()));
         for stamp in resumed..resumed + 200 {
             write(&mut disk, stamp);
-            is_there(&mut disk, stamp);
+            expect_stamp(&mut disk, stamp);
         }
         let stats = stats();
         assert_eq!(stats["errors"], 0);

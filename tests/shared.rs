@@ -12,16 +12,16 @@ use kit::Cluster;
 use pflex_jepsen::nbd::{NbdClient, NbdError};
 use rustix::process::{Pid, Signal, kill_process};
 
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 /// Each of the eight writers owns one sector of the same 4 KiB block.
 const SECTOR: usize = 512;
 const WRITERS: usize = 8;
 const EPERM: u32 = 1;
 
 fn open(cluster: &Cluster, sdc: usize, volume: &str) -> NbdClient {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match NbdClient::open(cluster.at(8005 + 10 * sdc as u16), volume, PATIENCE) {
+        match NbdClient::open(cluster.at(8005 + 10 * sdc as u16), volume, TIMEOUT) {
             Ok(client) => return client,
             Err(error) => assert!(Instant::now() < deadline, "sdc{}: {error}", sdc + 1),
         }
@@ -36,7 +36,7 @@ fn sector(writer: usize, n: u64) -> Vec<u8> {
 }
 
 /// Returns the write number in each sector of a block, or a description of the corruption.
-fn numbers(block: &[u8]) -> Result<Vec<u64>, String> {
+fn write_numbers(block: &[u8]) -> Result<Vec<u64>, String> {
     let number = |(writer, bytes): (usize, &[u8])| {
         let word = u64::from_be_bytes(bytes[..8].try_into().expect("eight bytes"));
         let n = word & (u64::MAX >> 8);
@@ -49,22 +49,22 @@ fn numbers(block: &[u8]) -> Result<Vec<u64>, String> {
 #[test]
 fn the_check_of_a_block_finds_what_is_torn_misplaced_or_lost() {
     let whole: Vec<_> = (0..WRITERS).flat_map(|writer| sector(writer, 7 + writer as u64)).collect();
-    assert_eq!(numbers(&whole).expect("it is whole")[3], 10);
+    assert_eq!(write_numbers(&whole).expect("it is whole")[3], 10);
     let mut torn = whole.clone();
     torn[SECTOR..SECTOR + 256].copy_from_slice(&sector(1, 99)[..256]);
-    assert!(numbers(&torn).is_err());
+    assert!(write_numbers(&torn).is_err());
     let mut misplaced = whole.clone();
     misplaced[..SECTOR].copy_from_slice(&sector(5, 9));
-    assert!(numbers(&misplaced).is_err());
+    assert!(write_numbers(&misplaced).is_err());
     // A read-modify-write of the whole block would undo another client's write like this.
     let mut lost = whole;
     lost[2 * SECTOR..3 * SECTOR].copy_from_slice(&sector(2, 8));
-    assert_ne!(numbers(&lost).expect("nothing is torn")[2], 9);
+    assert_ne!(write_numbers(&lost).expect("nothing is torn")[2], 9);
 }
 
 #[test]
 fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_writes_nothing() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 2");
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 2");
     cluster.expect(0, "volume create shared --size 4MiB");
     cluster.expect(0, "volume map shared sdc1 --wait");
     cluster.expect(0, "volume map shared sdc2 --wait");
@@ -85,7 +85,8 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
                     disk.write(at, &sector(writer, n), n % 7 == 0).unwrap_or_else(|error| panic!("write {n}: {error}"));
                     let mut block = vec![0; WRITERS * SECTOR];
                     disk.read(0, &mut block).unwrap_or_else(|error| panic!("read {n}: {error}"));
-                    let seen = numbers(&block).unwrap_or_else(|wrong| panic!("after write {n} of {writer}: {wrong}"));
+                    let seen =
+                        write_numbers(&block).unwrap_or_else(|wrong| panic!("after write {n} of {writer}: {wrong}"));
                     assert_eq!(seen[writer], n, "a write of writer {writer} was undone");
                 }
                 n
@@ -98,7 +99,7 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
             signal(process, Signal::STOP);
             std::thread::sleep(Duration::from_millis(4_500));
             signal(process, Signal::CONT);
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIMEOUT;
             while !cluster.run("status --check", &[]).status.success() {
                 assert!(Instant::now() < deadline, "it is healthy again after {process}");
                 std::thread::sleep(Duration::from_millis(100));
@@ -113,7 +114,7 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
     for sdc in [0, 1] {
         let mut block = vec![0; WRITERS * SECTOR];
         open(&cluster, sdc, "shared").read(0, &mut block).expect("it is served");
-        assert_eq!(numbers(&block).expect("whole"), written, "at sdc{}", sdc + 1);
+        assert_eq!(write_numbers(&block).expect("whole"), written, "at sdc{}", sdc + 1);
     }
 
     let mut before = open(&cluster, 1, "shared");
@@ -123,6 +124,6 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
     assert!(refused(&mut open(&cluster, 1, "shared")));
     let mut block = vec![0; WRITERS * SECTOR];
     open(&cluster, 1, "shared").read(0, &mut block).expect("reading is allowed");
-    assert_eq!(numbers(&block).expect("whole"), written);
+    assert_eq!(write_numbers(&block).expect("whole"), written);
     open(&cluster, 0, "shared").write(0, &[0; SECTOR], false).expect("the other one writes on");
 }

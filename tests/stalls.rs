@@ -8,8 +8,8 @@ mod kit;
 use std::{fs, net::SocketAddr, process::Command, thread};
 
 use kit::{
-    ByHand, Cluster,
-    io::{MIB, PATIENCE, block, disk, eventually, expect_block, number, until},
+    Cluster, Daemon,
+    io::{MIB, TIMEOUT, block, disk, eventually, expect_block, number, wait_for_json},
     relay::Relay,
 };
 use pflex_jepsen::nbd::NbdClient;
@@ -32,7 +32,7 @@ fn has_reason(status: &Value, object: &str, words: &str) -> bool {
 }
 
 /// Restarts a process so that it reaches the MDM through a relay, which replaces these addresses in the MDM's answers.
-fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, SocketAddr)>) -> (Relay, ByHand) {
+fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, SocketAddr)>) -> (Relay, Daemon) {
     let (mdm, dir) = (cluster.at(8_001), cluster.dir().join(process));
     let relay = Relay::to(mdm, renamed);
     cluster.kill(process);
@@ -41,9 +41,9 @@ fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, Sock
     // The remembered MDM addresses would bypass the relay.
     drop(fs::remove_file(dir.join("data/mdms")));
     let starts = cluster.registrations(process);
-    let restarted = cluster.by_hand(process);
+    let restarted = cluster.start_daemon(process);
     eventually("it registers again", || (cluster.registrations(process) > starts).then_some(()));
-    until(cluster, "status", |status| status["health"] == "ok");
+    wait_for_json(cluster, "status", |status| status["health"] == "ok");
     (relay, restarted)
 }
 
@@ -52,23 +52,23 @@ fn a_client_whose_large_packets_to_one_server_are_dropped_uses_the_other_replica
     let cluster = Cluster::start();
     let link = Relay::to(cluster.at(9_701), vec![]);
     let _client = behind_relay(&cluster, "sdc1", vec![(cluster.at(9_701), link.address())]);
-    let mut disk = eventually("demo is exported", || NbdClient::open(cluster.at(8_005), "demo", PATIENCE).ok());
+    let mut disk = eventually("demo is exported", || NbdClient::open(cluster.at(8_005), "demo", TIMEOUT).ok());
     link.drop_large_packets(true);
     write_and_read_all(&mut disk);
-    until(&cluster, "status", |status| has_reason(status, "sdc sdc1", "check the MTU"));
+    wait_for_json(&cluster, "status", |status| has_reason(status, "sdc sdc1", "check the MTU"));
     link.drop_large_packets(false);
-    until(&cluster, "status", |status| status["health"] == "ok");
+    wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 }
 
 #[test]
-fn a_server_whose_link_drops_large_packets_is_lost_until_the_link_is_repaired() {
+fn a_server_whose_link_drops_large_packets_is_down_until_the_link_is_repaired() {
     let cluster = Cluster::start();
     let (link, _server) = behind_relay(&cluster, "sds2", vec![]);
     link.drop_large_packets(true);
-    until(&cluster, "status", |status| has_reason(status, "sds sds2", "check the MTU"));
+    wait_for_json(&cluster, "status", |status| has_reason(status, "sds sds2", "check the MTU"));
     write_and_read_all(&mut disk(&cluster));
     link.drop_large_packets(false);
-    until(&cluster, "status", |status| status["health"] == "ok");
+    wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 }
 
 #[test]
@@ -80,15 +80,15 @@ fn a_request_that_still_waits_is_the_longest_stall_and_is_named() {
     let signal_servers = |signal| ["sds1", "sds2"].map(|server| cluster.signal(server, signal));
     signal_servers(Signal::STOP);
     let reader = thread::spawn(move || expect_block(&mut disk, 0, 1));
-    until(&cluster, "status", |status| {
+    wait_for_json(&cluster, "status", |status| {
         has_reason(status, "sdc sdc1", "a request to volume demo has waited")
             && number(&status["io"][0], "longest_stall_us") >= 10_000_000
     });
-    until(&cluster, "why volume demo", |why| why.to_string().contains("sdc sdc1: a request to volume demo"));
+    wait_for_json(&cluster, "why volume demo", |why| why.to_string().contains("sdc sdc1: a request to volume demo"));
     assert!(!reader.is_finished());
     signal_servers(Signal::CONT);
     reader.join().unwrap();
-    until(&cluster, "status", |status| status["health"] == "ok");
+    wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 }
 
 /// Starts each script. `$1` is the program, `$2` an empty directory.

@@ -12,7 +12,7 @@ use kit::Cluster;
 struct Bundle(Vec<(String, String)>);
 
 impl Bundle {
-    fn of(cluster: &Cluster, flags: &str) -> Self {
+    fn create(cluster: &Cluster, flags: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bundle.tar.gz");
         let command = format!("support-bundle {} {flags}", path.display());
@@ -34,8 +34,8 @@ impl Bundle {
 }
 
 #[test]
-fn a_bundle_has_what_can_be_had_and_no_secret() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
+fn a_bundle_has_everything_reachable_and_no_secret() {
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let key = cluster.expect(0, "key create pasted --role monitor -o name");
     let (config, log) = (cluster.dir().join("sdc1/config.toml"), cluster.dir().join("extra.log"));
     let check = format!("config check {}", config.display());
@@ -45,7 +45,7 @@ fn a_bundle_has_what_can_be_had_and_no_secret() {
     assert!(cluster.expect(2, &check).contains("config.toml:2: error: `password`: unknown key"));
     fs::write(&log, format!("PFLEX_TOKEN={key}")).unwrap();
 
-    let whole = Bundle::of(&cluster, &format!("--log {}", log.display()));
+    let whole = Bundle::create(&cluster, &format!("--log {}", log.display()));
     for (name, text) in [
         ("cluster/volume-list.json", "demo"),
         ("cluster/health.json", env!("CARGO_PKG_VERSION")),
@@ -63,9 +63,9 @@ fn a_bundle_has_what_can_be_had_and_no_secret() {
 
     cluster.kill("mdm2");
     cluster.kill("mdm3");
-    let leaderless = Bundle::of(&cluster, "--timeout 3s");
+    let leaderless = Bundle::create(&cluster, "--timeout 3s");
     assert!(leaderless.has("cluster/volume-list.json", "demo") && leaderless.has("missing.txt", "mdm2"));
     cluster.kill("mdm1");
-    let dead = Bundle::of(&cluster, "--timeout 1s");
+    let dead = Bundle::create(&cluster, "--timeout 1s");
     assert!(dead.has("mdm1/log", "serving") && dead.has("missing.txt", "cluster: "));
 }

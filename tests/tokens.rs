@@ -8,7 +8,7 @@ use kit::{
     Cluster,
     forger::Forger,
     io::{block, disk, eventually, expect_block},
-    search::{forms, in_files, in_memory},
+    search::{encodings, in_files, in_memory},
     secrets::Spy,
 };
 use pflex_proto::{
@@ -49,7 +49,7 @@ fn events(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[test]
-fn tokens_that_are_forged_replayed_foreign_or_void_are_refused_counted_and_told_once_a_minute() {
+fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
     let cluster = Cluster::start();
     let spy = Spy::register(&cluster);
     let (key, bytes) = spy.secrets()[0];
@@ -76,7 +76,7 @@ fn tokens_that_are_forged_replayed_foreign_or_void_are_refused_counted_and_told_
         let device =
             cluster.json(&format!("device list --sds {sds} -o json"))[0]["id"].as_u64().expect("it has a device");
         let device = DeviceId(device.try_into().expect("small"));
-        let mut forger = Forger::greet(cluster.at(port), spy.cluster, device, (SDC, process()));
+        let mut forger = Forger::connect(cluster.at(port), spy.cluster, device, (SDC, process()));
         // The unaltered token opens a session, so each later refusal is due to the alteration alone.
         let (signed, token_key) = secret.sign(&token);
         let opened = eventually("it has heard of time and volume", || forger.open(&open(signed.clone())).ok());
@@ -141,17 +141,17 @@ fn tokens_that_are_forged_replayed_foreign_or_void_are_refused_counted_and_told_
 }
 
 #[test]
-fn the_search_finds_what_is_there_in_any_form_and_on_any_edge() {
+fn the_search_finds_every_encoding_across_read_boundaries() {
     let secret: Vec<u8> = (1..=32).collect();
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("deep/in/it");
     std::fs::create_dir_all(file.parent().expect("it has one")).expect("a directory");
-    for (form, before) in forms(&secret).into_iter().flat_map(|form| [(form.clone(), 0), (form, (1 << 20) - 7)]) {
+    for (form, before) in encodings(&secret).into_iter().flat_map(|form| [(form.clone(), 0), (form, (1 << 20) - 7)]) {
         std::fs::write(&file, [vec![0xab; before], form, b"tail".to_vec()].concat()).expect("it is written");
-        assert!(in_files(dir.path(), &forms(&secret)), "after {before} bytes");
+        assert!(in_files(dir.path(), &encodings(&secret)), "after {before} bytes");
     }
     std::fs::write(&file, &secret[..31]).expect("it is written");
-    assert!(!in_files(dir.path(), &forms(&secret)), "a part of it is not it");
+    assert!(!in_files(dir.path(), &encodings(&secret)), "a part of it is not it");
 }
 
 /// I7. The secret can sign any token, so a client gets only tokens, and keys derived from a single token.
@@ -161,7 +161,7 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
     // Restart them as children of the test, so that it may read their memory.
     let [mdm, sdc] = ["mdm1", "sdc1"].map(|process| {
         cluster.kill(process);
-        cluster.by_hand(process)
+        cluster.start_daemon(process)
     });
     let spy = Spy::register(&cluster);
     let mut disk = disk(&cluster);
@@ -180,12 +180,12 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
     assert_eq!(secrets.iter().map(|(key, _)| *key).collect::<Vec<_>>(), [1, 2]);
     let of_sdc = cluster.dir().join("sdc1");
     for (key, secret) in &secrets {
-        assert!(!in_memory(sdc.pid(), &forms(secret)), "the client has secret {key} in its memory");
-        assert!(!in_files(&of_sdc, &forms(secret)), "the client has secret {key} in a file");
+        assert!(!in_memory(sdc.pid(), &encodings(secret)), "the client has secret {key} in its memory");
+        assert!(!in_files(&of_sdc, &encodings(secret)), "the client has secret {key} in a file");
         // Positive control: the search finds the secret in the MDM. An SDS keeps only the derived HMAC state.
-        assert!(in_memory(mdm.pid(), &forms(secret)), "the MDM has no secret {key}: the search is blind");
+        assert!(in_memory(mdm.pid(), &encodings(secret)), "the MDM has no secret {key}: the search is blind");
     }
-    let known = forms(spy.cluster.as_bytes());
+    let known = encodings(spy.cluster.as_bytes());
     assert!(in_memory(sdc.pid(), &known), "the client does not know its cluster: the search is blind");
     expect_block(&mut disk, 0, 2);
 }

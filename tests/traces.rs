@@ -11,7 +11,7 @@ use std::{
 
 use kit::{
     Cluster,
-    io::{BLOCK, PATIENCE, block, disk},
+    io::{BLOCK, TIMEOUT, block, disk},
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
@@ -92,14 +92,14 @@ impl Collector {
 }
 
 #[test]
-fn the_trace_of_a_write_leads_to_the_journals_of_both_copies() {
+fn the_trace_of_a_write_reaches_the_journals_of_both_replicas() {
     let (collector, address) = Collector::start();
-    let cluster = Cluster::start_of(&format!("--mdm 1 --sds 2 --sdc 1 --otlp http://{address}"));
+    let cluster = Cluster::start_with(&format!("--mdm 1 --sds 2 --sdc 1 --otlp http://{address}"));
     let mut disk = disk(&cluster);
     for n in 0..WRITES {
         disk.write(n % 512 * BLOCK, &block(n), false).expect("all is well");
     }
-    let (deadline, both) = (Instant::now() + PATIENCE, HashSet::from(["sds1".to_owned(), "sds2".to_owned()]));
+    let (deadline, both) = (Instant::now() + TIMEOUT, HashSet::from(["sds1".to_owned(), "sds2".to_owned()]));
     while collector.journals_of_a_write().as_ref() != Some(&both) {
         let names: HashSet<_> = collector
             .0

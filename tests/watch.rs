@@ -16,7 +16,7 @@ use std::{
 
 use kit::Cluster;
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -24,14 +24,14 @@ use pflex_proto::{
     status::{self, Reason},
 };
 use rand::{SeedableRng as _, rngs::StdRng};
-use told::{History, can_be_spoiled, check, spoiled_histories_are_found_out};
+use told::{History, assert_mutations_are_detected, can_be_mutated, check};
 
 const KILLS: usize = 4;
 /// Just below the cluster's limit of 1,024 domains.
-const MOST_DOMAINS: usize = 1_000;
-const PATIENCE: Patience = Patience::within(Duration::from_secs(60));
+const MAX_DOMAINS: usize = 1_000;
+const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
 /// Timeout for an idle stream. MDMs send a message every second.
-const SILENCE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Watches the map until revision `goal`, resuming after each break, and records the updates in a shared history. If
 /// `roams`, each new stream uses the next member, as clients do.
@@ -57,8 +57,8 @@ async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<Ato
             }
         };
         while !there() {
-            match tokio::time::timeout(SILENCE, stream.message()).await {
-                Ok(Ok(Some(reply))) => history.lock().expect("nobody panics with it").take(reply),
+            match tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await {
+                Ok(Ok(Some(reply))) => history.lock().expect("nobody panics with it").record(reply),
                 Ok(Ok(None) | Err(_)) | Err(_) => break,
             }
         }
@@ -67,7 +67,7 @@ async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<Ato
 }
 
 async fn create_domain(client: &MdmClient, name: &str) {
-    let created = client.write(PATIENCE, |connection, request| {
+    let created = client.write(RETRY_POLICY, |connection, request| {
         let create = CreateDomainRequest { request: Some(request), name: name.to_owned(), if_not_exists: false };
         async move { AdminClient::new(connection).create_domain(create).await }
     });
@@ -89,10 +89,10 @@ async fn write(n: usize, members: Vec<Endpoint>, over: Arc<AtomicBool>) -> Vec<S
 }
 
 #[test]
-fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
+fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
     let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
     println!("PFLEX_SEED={seed}");
-    let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let members: Vec<Endpoint> = (0..3).map(|k| Endpoint::new("127.0.0.1", cluster.at(8001 + 10 * k).port())).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
     let (goal, over) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
@@ -120,13 +120,13 @@ fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
         // A restarted member retains few changes, so lagging watchers get a full map. Write until the histories have
         // enough updates to corrupt.
         for n in 0.. {
-            if can_be_spoiled(&so_far(), &made) {
+            if can_be_mutated(&so_far(), &made) {
                 break;
             }
             let name = format!("last-{n}");
             create_domain(&client, &name).await;
             made.push(name);
-            assert!(made.len() < MOST_DOMAINS, "no watcher is told of all these changes");
+            assert!(made.len() < MAX_DOMAINS, "no watcher is told of all these changes");
         }
         let revision = cluster.json("cluster status")["revision"].as_u64().expect("a number");
         // Not every log entry changes the map, so make one more change after the goal.
@@ -137,10 +137,10 @@ fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
         }
         let histories: Vec<History> = so_far();
         assert_eq!(check(&histories, &made), Ok(()), "seed {seed}");
-        spoiled_histories_are_found_out(&histories, &made, &mut StdRng::seed_from_u64(seed));
+        assert_mutations_are_detected(&histories, &made, &mut StdRng::seed_from_u64(seed));
         histories
     });
-    let relisted: Vec<usize> = histories.iter().map(History::relisted).collect();
+    let relisted: Vec<usize> = histories.iter().map(History::relist_count).collect();
     let updates: Vec<usize> = histories.iter().map(|history| history.updates().count()).collect();
     println!("{KILLS} leaders killed; updates told to each watcher {updates:?}, full maps again {relisted:?}");
 }

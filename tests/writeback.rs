@@ -12,12 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kit::{ByHand, Cluster, stderr};
+use kit::{Cluster, Daemon, stderr};
 use pflex_jepsen::nbd::NbdClient;
 use serde_json::Value;
 
 /// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const BLOCK: usize = 4_096;
 const MIB: u64 = 1 << 20;
 /// Enough chunks to cover all PGs of the pool.
@@ -25,9 +25,9 @@ const CHUNKS: u64 = 64;
 
 /// Returns a new connection once the client exports the volume.
 fn disk(cluster: &Cluster) -> NbdClient {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match NbdClient::open(cluster.at(8005), "fast", PATIENCE) {
+        match NbdClient::open(cluster.at(8005), "fast", TIMEOUT) {
             Ok(disk) => return disk,
             Err(error) => assert!(Instant::now() < deadline, "the volume is not exported: {error}"),
         }
@@ -51,8 +51,8 @@ fn expect(disk: &mut NbdClient, stamp: u8) {
 }
 
 /// Waits until every PG has two in-sync replicas.
-fn whole(cluster: &Cluster) {
-    let deadline = Instant::now() + PATIENCE;
+fn wait_until_in_sync(cluster: &Cluster) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let output = cluster.run("pg list -o json", &[]);
         let rows: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -81,15 +81,15 @@ fn start() -> Cluster {
     }
     cluster.expect(0, "volume create fast --pool quick --size 1GiB");
     cluster.expect(0, &format!("volume map fast {client}"));
-    whole(&cluster);
+    wait_until_in_sync(&cluster);
     cluster
 }
 
 /// The restarted processes, by name.
 #[derive(Default)]
-struct Again(BTreeMap<&'static str, ByHand>);
+struct Restarted(BTreeMap<&'static str, Daemon>);
 
-impl Again {
+impl Restarted {
     /// Kills all these processes, and then starts them again.
     fn restart(&mut self, cluster: &Cluster, processes: &[&'static str]) {
         for process in processes {
@@ -102,7 +102,7 @@ impl Again {
             }
         }
         for process in processes {
-            self.0.insert(process, cluster.by_hand(process));
+            self.0.insert(process, cluster.start_daemon(process));
         }
     }
 }
@@ -113,9 +113,9 @@ fn is_alive(pid: i32) -> bool {
 }
 
 #[test]
-fn flush_and_fua_tell_the_truth_whatever_dies() {
+fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
     let cluster = start();
-    let mut again = Again::default();
+    let mut again = Restarted::default();
     let mut writer = disk(&cluster);
     write(&mut writer, 1, false);
     writer.flush().expect("both copies have it on disk");
@@ -125,7 +125,7 @@ fn flush_and_fua_tell_the_truth_whatever_dies() {
         write(&mut writer, 2, false);
         again.restart(&cluster, &[process]);
         write(&mut writer, 3, false);
-        whole(&cluster);
+        wait_until_in_sync(&cluster);
         writer.flush().unwrap_or_else(|error| panic!("{process} died, the other copy had all of it: {error}"));
         expect(&mut writer, 3);
     }
@@ -133,14 +133,14 @@ fn flush_and_fua_tell_the_truth_whatever_dies() {
     // Both replicas at once, with no unflushed writes: flushed and FUA writes survive.
     write(&mut writer, 4, true);
     again.restart(&cluster, &["sds1", "sds2"]);
-    whole(&cluster);
+    wait_until_in_sync(&cluster);
     writer.flush().expect("FUA writes owe nothing");
     expect(&mut writer, 4);
 
     // Both replicas at once, with unflushed writes: these may be lost, so FLUSH must fail.
     write(&mut writer, 5, false);
     again.restart(&cluster, &["sds1", "sds2"]);
-    whole(&cluster);
+    wait_until_in_sync(&cluster);
     let said = writer.flush().expect_err("no copy kept the memory these writes were acknowledged in");
     assert!(writer.read(0, &mut [0; BLOCK]).is_err(), "after {said} the export is closed for this connection");
 
@@ -158,7 +158,7 @@ fn flush_and_fua_tell_the_truth_whatever_dies() {
     expect(&mut writer, 7);
     write(&mut writer, 8, false);
     again.restart(&cluster, &["sdc1", "sds1", "sds2"]);
-    whole(&cluster);
+    wait_until_in_sync(&cluster);
     disk(&cluster).flush().expect_err("the client's earlier life acknowledged writes in memory that is gone");
     disk(&cluster).flush().expect("and that was said once");
 }

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{CreatePoolRequest, CreateVolumeRequest, admin_client::AdminClient};
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use crate::latency::Latencies;
 
-const PATIENCE: Patience = Patience::within(Duration::from_secs(30));
+const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(30));
 
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct FillArgs {
@@ -43,14 +43,14 @@ pub(crate) struct FillArgs {
 pub(crate) async fn run(args: &FillArgs, at: Vec<Endpoint>) -> anyhow::Result<String> {
     let clients: Vec<MdmClient> =
         (0..args.clients).map(|n| MdmClient::new(format!("fill-{n}"), at.clone(), &TlsContext::plaintext())).collect();
-    let (pools, took) = share_out(&clients, args, args.pools, create_pool).await.context("pools")?;
+    let (pools, took) = run_on_all_clients(&clients, args, args.pools, create_pool).await.context("pools")?;
     let pools = pools.summary(took);
-    let (volumes, took) = share_out(&clients, args, args.volumes, create_volume).await.context("volumes")?;
+    let (volumes, took) = run_on_all_clients(&clients, args, args.volumes, create_volume).await.context("volumes")?;
     Ok(json!({ "pools": pools, "volumes": volumes.summary(took) }).to_string())
 }
 
 /// Runs `make` for every number below `count`, spread over the clients. Returns the latencies and the total time.
-async fn share_out<F, Fut>(
+async fn run_on_all_clients<F, Fut>(
     clients: &[MdmClient],
     args: &FillArgs,
     count: u32,
@@ -74,7 +74,7 @@ where
                 }
                 let started = Instant::now();
                 make(client.clone(), args.clone(), number).await.with_context(|| format!("number {number}"))?;
-                latencies.note(started.elapsed());
+                latencies.record(started.elapsed());
             }
         });
     }
@@ -94,7 +94,7 @@ async fn create_pool(client: MdmClient, args: FillArgs, number: u32) -> anyhow::
         ..Default::default()
     };
     client
-        .write(PATIENCE, |connection, request| {
+        .write(RETRY_POLICY, |connection, request| {
             let pool = CreatePoolRequest { request: Some(request), ..pool.clone() };
             async move { AdminClient::new(connection).create_pool(pool).await }
         })
@@ -110,7 +110,7 @@ async fn create_volume(client: MdmClient, args: FillArgs, number: u32) -> anyhow
         ..Default::default()
     };
     client
-        .write(PATIENCE, |connection, request| {
+        .write(RETRY_POLICY, |connection, request| {
             let volume = CreateVolumeRequest { request: Some(request), ..volume.clone() };
             async move { AdminClient::new(connection).create_volume(volume).await }
         })

@@ -27,7 +27,7 @@ struct Acknowledged {
 }
 
 impl Acknowledged {
-    fn one(&mut self) {
+    fn record(&mut self) {
         let now = Instant::now();
         self.longest = self.longest.max(now - self.last);
         self.last = now;
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &LoadArgs, at: Vec<Endpoint>) -> anyhow::Result<St
         clients.spawn(async move {
             while Instant::now() < end {
                 client.write().await?;
-                acknowledged.lock().expect("no code panics while it holds this lock").one();
+                acknowledged.lock().expect("no code panics while it holds this lock").record();
                 tokio::time::sleep(PAUSE).await;
             }
             anyhow::Ok(())

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 pub(crate) struct Latencies(Vec<u32>);
 
 impl Latencies {
-    pub(crate) fn note(&mut self, took: Duration) {
+    pub(crate) fn record(&mut self, took: Duration) {
         self.0.push(u32::try_from(took.as_micros()).unwrap_or(u32::MAX));
     }
 
@@ -47,7 +47,7 @@ mod tests {
     fn percentiles_are_of_all_operations() {
         let mut latencies = Latencies::default();
         for us in (1..=200).rev() {
-            latencies.note(Duration::from_micros(us));
+            latencies.record(Duration::from_micros(us));
         }
         let summary = latencies.summary(Duration::from_secs(2));
         assert_eq!(summary["per_second"], 100.0);

@@ -59,7 +59,7 @@ async fn measure(mut client: Client, kind: Kind, duration: Duration) -> anyhow::
             return Ok(latencies);
         }
         if started >= begin {
-            latencies.note(now - started);
+            latencies.record(now - started);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{CreateVolumeRequest, ListRequest, RenameRequest, admin_client::AdminClient};
@@ -26,9 +26,10 @@ mod etcd {
 use etcd::{PutRequest, RangeRequest, kv_client::KvClient};
 
 /// Attempts are short, so that a client whose member died asks another one soon.
-const PATIENCE: Patience = Patience { deadline: Duration::from_secs(20), attempt: Duration::from_millis(1_000) };
+const RETRY_POLICY: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(20), attempt: Duration::from_millis(1_000) };
 /// Timeout for one attempt on etcd, the same as on pflex.
-const ATTEMPT: Duration = Duration::from_millis(1_000);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const PAUSE: Duration = Duration::from_millis(20);
 /// Size of an etcd value, about that of a volume's row.
 const VALUE: usize = 64;
@@ -63,7 +64,7 @@ impl Client {
             Self::Pflex { client, names, turn } => {
                 let (name, new_name) = (names[*turn].clone(), names[1 - *turn].clone());
                 client
-                    .write(PATIENCE, |connection, request| {
+                    .write(RETRY_POLICY, |connection, request| {
                         let rename =
                             RenameRequest { request: Some(request), name: name.clone(), new_name: new_name.clone() };
                         async move { AdminClient::new(connection).rename_volume(rename).await }
@@ -88,7 +89,9 @@ impl Client {
         let check = HealthCheckRequest::default;
         match self {
             Self::Pflex { client, .. } => {
-                client.read(PATIENCE, |member| async move { HealthClient::new(member).check(check()).await }).await?;
+                client
+                    .read(RETRY_POLICY, |member| async move { HealthClient::new(member).check(check()).await })
+                    .await?;
                 Ok(())
             }
             Self::Etcd { members, turn, .. } => {
@@ -104,7 +107,7 @@ impl Client {
             Self::Pflex { client, names, turn } => {
                 let name = names[*turn].clone();
                 let found = client
-                    .read(PATIENCE, |connection| {
+                    .read(RETRY_POLICY, |connection| {
                         let list = ListRequest { stale: false, name: name.clone() };
                         async move { AdminClient::new(connection).list_volumes(list).await }
                     })
@@ -131,12 +134,12 @@ async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<
             let list = ListRequest { stale: false, name: name.clone() };
             async move { AdminClient::new(connection).list_volumes(list).await }
         };
-        if client.read(PATIENCE, list).await.is_ok() {
+        if client.read(RETRY_POLICY, list).await.is_ok() {
             return Ok(name.clone());
         }
     }
     client
-        .write(PATIENCE, |connection, request| {
+        .write(RETRY_POLICY, |connection, request| {
             let create = CreateVolumeRequest {
                 request: Some(request),
                 name: names[0].clone(),
@@ -158,12 +161,12 @@ where
     let started = tokio::time::Instant::now();
     loop {
         let member = members[*turn % members.len()].clone();
-        let error = match tokio::time::timeout(ATTEMPT, call(member)).await {
+        let error = match tokio::time::timeout(ATTEMPT_TIMEOUT, call(member)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer in time".to_owned(),
         };
-        anyhow::ensure!(started.elapsed() < PATIENCE.deadline, "etcd: {error}");
+        anyhow::ensure!(started.elapsed() < RETRY_POLICY.deadline, "etcd: {error}");
         *turn += 1;
         tokio::time::sleep(PAUSE).await;
     }

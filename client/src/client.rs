@@ -25,13 +25,13 @@ use tokio::sync::oneshot;
 use crate::{Error, Volume, config::Config, driver::Driver};
 
 /// How long a pending name lookup or file write may delay shutdown.
-const LAST_WORK: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A registered SDC. Dropping it ends the SDC; requests on its volumes then fail.
 #[derive(Debug)]
 pub struct Client {
     volumes: Arc<MappedVolumes>,
-    control: Control,
+    control: ControlThread,
 }
 
 impl Client {
@@ -43,19 +43,21 @@ impl Client {
         let config = Config::read(config)?;
         prepare_process();
         let tls = pflex_credentials::tls_context("sdc", config.tls.as_ref(), config.data_plane);
-        let tls = tls.map_err(|error| Error::caused(libc::EINVAL, &error))?;
+        let tls = tls.map_err(|error| Error::with_sources(libc::EINVAL, &error))?;
         let no_thread = |error| Error::io("start a thread", &error);
-        let shared =
-            Shared { driver: Arc::new(Driver::start(config.sdc.busy_poll).map_err(no_thread)?), ended: Arc::default() };
+        let shared = Shared {
+            driver: Arc::new(Driver::start(config.sdc.busy_poll).map_err(no_thread)?),
+            exit_reason: Arc::default(),
+        };
         let mdms = config.sdc.mdm.clone();
         let ((ready, volumes), shutdown) = (oneshot::channel(), Shutdown::new());
         let embedding = Embedding { data: shared.driver.handle(), ready };
-        let (ended, stop, context) = (Arc::clone(&shared.ended), shutdown.clone(), tls.clone());
+        let (ended, stop, context) = (Arc::clone(&shared.exit_reason), shutdown.clone(), tls.clone());
         let thread = thread::Builder::new().name("pflex-control".into()).spawn(move || {
             let why = catch_unwind(AssertUnwindSafe(|| run_control(config, context, embedding, stop)));
             ended.get_or_init(|| why.unwrap_or_else(|_panic| Error::panicked()));
         });
-        let control = Control { shared, shutdown, thread: Some(thread.map_err(no_thread)?) };
+        let control = ControlThread { shared, shutdown, thread: Some(thread.map_err(no_thread)?) };
         Ok(Connecting { volumes, control, mdms, tls })
     }
 
@@ -82,7 +84,7 @@ impl Client {
 #[derive(Debug)]
 pub struct Connecting {
     volumes: oneshot::Receiver<Arc<MappedVolumes>>,
-    control: Control,
+    control: ControlThread,
     mdms: Vec<Endpoint>,
     tls: TlsContext,
 }
@@ -98,12 +100,12 @@ impl Connecting {
             Ok(Ok(volumes)) => Ok(Client { volumes, control }),
             Ok(Err(_ended)) => {
                 control.stop();
-                Err(control.shared.ended.get().cloned().unwrap_or_else(Error::panicked))
+                Err(control.shared.exit_reason.get().cloned().unwrap_or_else(Error::panicked))
             }
             Err(_elapsed) => {
                 // A data directory that is in use is reported however short the timeout is.
                 control.stop();
-                if let Some(busy) = control.shared.ended.get().filter(|why| why.errno() == libc::EBUSY) {
+                if let Some(busy) = control.shared.exit_reason.get().filter(|why| why.errno() == libc::EBUSY) {
                     return Err(busy.clone());
                 }
                 let why = tls
@@ -124,24 +126,24 @@ impl Connecting {
 pub(crate) struct Shared {
     pub(crate) driver: Arc<Driver>,
     /// Why the control thread has ended.
-    ended: Arc<OnceLock<Error>>,
+    exit_reason: Arc<OnceLock<Error>>,
 }
 
 impl Shared {
     pub(crate) fn check_running(&self) -> Result<(), Error> {
-        self.ended.get().map_or(Ok(()), |why| Err(why.clone()))
+        self.exit_reason.get().map_or(Ok(()), |why| Err(why.clone()))
     }
 }
 
 /// Owns the control thread.
 #[derive(Debug)]
-struct Control {
+struct ControlThread {
     shared: Shared,
     shutdown: Shutdown,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Control {
+impl ControlThread {
     /// Stops and joins the control thread; the standby thread runs the final flush meanwhile.
     fn stop(&mut self) {
         self.shutdown.cancel();
@@ -149,7 +151,7 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlThread {
     fn drop(&mut self) {
         self.stop();
     }
@@ -190,6 +192,6 @@ fn run_control(
         );
         daemon::run_embedded(sdc, context, embedding, shutdown).await
     });
-    runtime.shutdown_timeout(LAST_WORK);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "the client was shut down"))
 }

@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use pflex_common::{input::config_value, net::identity::DataPlane, text_file};
-use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
+use pflex_common::{input::config_value, net::identity::DataPlaneMode, text_file};
+use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, TlsKeys, TlsSettings};
 use pflex_sdc::daemon::{ConfigFile, SdcConfig};
 use toml::{Table, Value};
 
@@ -14,8 +14,8 @@ use crate::Error;
 #[derive(Debug)]
 pub(crate) struct Config {
     pub(crate) sdc: SdcConfig,
-    pub(crate) tls: Option<Tls>,
-    pub(crate) data_plane: DataPlane,
+    pub(crate) tls: Option<TlsSettings>,
+    pub(crate) data_plane: DataPlaneMode,
 }
 
 impl Config {
@@ -69,11 +69,11 @@ impl Config {
 mod tests {
     use super::*;
 
-    const LEAST: &str = "name = 'app'\nmdm = ['127.0.0.1:1']\ndata_dir = '/nonexistent'\n";
+    const MINIMAL: &str = "name = 'app'\nmdm = ['127.0.0.1:1']\ndata_dir = '/nonexistent'\n";
 
     #[test]
     fn the_default_ports_are_left_to_the_daemon_and_others_are_kept() {
-        let text = format!("{LEAST}control = 'host:8003'\nmanagement = 'host:9004'\npid_file = '/x'");
+        let text = format!("{MINIMAL}control = 'host:8003'\nmanagement = 'host:9004'\npid_file = '/x'");
         let config = Config::parse(&text).unwrap().sdc;
         assert_eq!(config.control.listen.to_string(), "host:0");
         assert_eq!(config.management.listen.to_string(), "host:9004");
@@ -86,19 +86,19 @@ mod tests {
             std::fs::write(file.path(), bytes).unwrap();
             Config::read(file.path()).unwrap().sdc.io_deadline.as_secs()
         };
-        let files = text_file::encodings(&format!("{LEAST}io_deadline_s = '1m30s'\n"));
+        let files = text_file::encodings(&format!("{MINIMAL}io_deadline_s = '1m30s'\n"));
         assert_eq!(files.iter().map(deadline).collect::<Vec<_>>(), [90; 9]);
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn configuration_errors_name_the_key_or_line() {
         for (text, named) in [
-            (format!("{LEAST}= ="), "line 4"),
-            (format!("{LEAST}mdms = 1"), "mdms"),
-            (format!("{LEAST}data_plane = 'tls'"), TLS_CERTIFICATES),
-            (LEAST.replace("'/", "'~/"), "`data_dir`"),
+            (format!("{MINIMAL}= ="), "line 4"),
+            (format!("{MINIMAL}mdms = 1"), "mdms"),
+            (format!("{MINIMAL}data_plane = 'tls'"), TLS_CERTIFICATES),
+            (MINIMAL.replace("'/", "'~/"), "`data_dir`"),
             // The default name would take over the daemon's identity.
-            (LEAST.replace("name = 'app'", ""), "`name`"),
+            (MINIMAL.replace("name = 'app'", ""), "`name`"),
         ] {
             let why = Config::parse(&text).unwrap_err();
             assert!(why.contains(named), "{why}");

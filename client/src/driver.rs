@@ -63,8 +63,8 @@ impl Driver {
             recall: Notify::new(),
             stopping: AtomicBool::new(false),
         });
-        let of_thread = Arc::clone(&shared);
-        let standby = thread::Builder::new().name("pflex-standby".into()).spawn(move || of_thread.stand_by())?;
+        let for_standby = Arc::clone(&shared);
+        let standby = thread::Builder::new().name("pflex-standby".into()).spawn(move || for_standby.stand_by())?;
         Ok(Self { shared, standby: Some(standby) })
     }
 
@@ -89,7 +89,7 @@ impl Driver {
             let outcome = future.as_mut().poll(context);
             // A call that is done at once runs no task, so it must not keep the standby thread away.
             if outcome.is_pending() {
-                waiting.get_or_insert_with(|| Waiting::begin(&self.shared));
+                waiting.get_or_insert_with(|| WaitGuard::begin(&self.shared));
                 spin::wait(context.waker());
             }
             outcome
@@ -143,9 +143,9 @@ impl Shared {
 }
 
 /// Guard that counts a caller as waiting.
-struct Waiting<'a>(&'a Shared);
+struct WaitGuard<'a>(&'a Shared);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaitGuard<'a> {
     fn begin(shared: &'a Shared) -> Self {
         shared.waiting.fetch_add(1, SeqCst);
         shared.recall.notify_waiters();
@@ -153,7 +153,7 @@ impl<'a> Waiting<'a> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         spin::end(self.0.busy_poll);
         self.0.was_driven.store(true, SeqCst);
@@ -171,9 +171,9 @@ mod tests {
     fn tasks_run_on_the_standby_thread_until_a_caller_waits_and_then_on_the_caller() {
         let (driver, caller) = (Driver::start(Duration::from_micros(100)).unwrap(), thread::current().id());
         for _round in 0..3 {
-            let (tell, told) = mpsc::channel();
-            driver.spawn(async move { tell.send(thread::current().id()).unwrap() });
-            assert_ne!(told.recv().unwrap(), caller);
+            let (sender, receiver) = mpsc::channel();
+            driver.spawn(async move { sender.send(thread::current().id()).unwrap() });
+            assert_ne!(receiver.recv().unwrap(), caller);
             driver.block_on(async {
                 let runner = async || tokio::spawn(async { thread::current().id() }).await.unwrap();
                 while runner().await != caller {}
@@ -185,10 +185,10 @@ mod tests {
 
     #[test]
     fn calls_that_never_wait_do_not_starve_the_tasks() {
-        let (driver, (tell, told)) = (Driver::start(Duration::from_micros(100)).unwrap(), mpsc::channel());
+        let (driver, (sender, receiver)) = (Driver::start(Duration::from_micros(100)).unwrap(), mpsc::channel());
         driver.run_queued();
-        driver.spawn(async move { tell.send(()).unwrap() });
-        while told.try_recv().is_err() {
+        driver.spawn(async move { sender.send(()).unwrap() });
+        while receiver.try_recv().is_err() {
             driver.block_on(async {});
         }
     }

@@ -39,7 +39,7 @@ impl Error {
     }
 
     /// Creates an error whose text includes the whole source chain.
-    pub(crate) fn caused(errno: i32, error: &dyn std::error::Error) -> Self {
+    pub(crate) fn with_sources(errno: i32, error: &dyn std::error::Error) -> Self {
         let texts: Vec<_> = iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect();
         Self::new(errno, texts.join(": "))
     }
@@ -54,9 +54,9 @@ impl From<IoError> for Error {
             IoError::NoSpace => libc::ENOSPC,
             IoError::NotSupported(_) => libc::EOPNOTSUPP,
             IoError::ShuttingDown | IoError::Unmapped(_) => libc::ESHUTDOWN,
-            IoError::LostMemory(_) | IoError::Failed(_) => libc::EIO,
+            IoError::UnflushedWritesLost(_) | IoError::Failed(_) => libc::EIO,
         };
-        Self::caused(errno, &error)
+        Self::with_sources(errno, &error)
     }
 }
 
@@ -66,9 +66,9 @@ impl From<OpenError> for Error {
             OpenError::Unknown { name } => {
                 Self::new(libc::ENOENT, format!("no volume {name:?} is mapped to this client; see `pflex volume map`"))
             }
-            OpenError::NoSnapshot { .. } => Self::caused(libc::ENOENT, &error),
+            OpenError::NoSnapshot { .. } => Self::with_sources(libc::ENOENT, &error),
             OpenError::Refused { name, reason } => Self::new(libc::EACCES, format!("cannot open {name:?}: {reason}")),
-            OpenError::ShuttingDown => Self::caused(libc::ESHUTDOWN, &error),
+            OpenError::ShuttingDown => Self::with_sources(libc::ESHUTDOWN, &error),
         }
     }
 }
@@ -77,7 +77,7 @@ impl From<SdcError> for Error {
     fn from(error: SdcError) -> Self {
         let errno = match &error {
             SdcError::State(StateError::InUse(_)) => libc::EBUSY,
-            SdcError::Listen(ListenError::Taken { .. }) => libc::EADDRINUSE,
+            SdcError::Listen(ListenError::InUse { .. }) => libc::EADDRINUSE,
             SdcError::State(_) | SdcError::Listen(_) | SdcError::Socket { .. } | SdcError::Threads(_) => libc::EIO,
             SdcError::Tls(_) | SdcError::VolumeKey(_) | SdcError::OtherCluster { .. } => libc::EINVAL,
             SdcError::Refused { .. } => libc::EACCES,
@@ -85,6 +85,6 @@ impl From<SdcError> for Error {
                 return Self::new(libc::ESHUTDOWN, format!("client {name} was taken over by another process: {why}"));
             }
         };
-        Self::caused(errno, &error)
+        Self::with_sources(errno, &error)
     }
 }

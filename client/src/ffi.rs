@@ -88,11 +88,11 @@ extern "C" fn pflex_last_error() -> *const c_char {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pflex_connect(config_path: *const c_char, timeout_ms: c_int, client: *mut *mut Client) -> c_int {
-    guarded(|| {
+    catch_errors(|| {
         let result = required(client, "client")?;
         // SAFETY: not null, and a C string by the contract.
         let path = unsafe { CStr::from_ptr(required(config_path, "config_path")?.as_ptr()) };
-        survive_broken_pipes();
+        ignore_sigpipe();
         let connecting = {
             let _inherited_by_new_threads = BlockedSignals::all();
             Client::start(Path::new(OsStr::from_bytes(path.to_bytes())))?
@@ -106,7 +106,7 @@ unsafe extern "C" fn pflex_connect(config_path: *const c_char, timeout_ms: c_int
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pflex_disconnect(client: *mut Client) -> c_int {
-    guarded(|| {
+    catch_errors(|| {
         // SAFETY: null or a live handle, by the contract.
         match unsafe { client.as_ref() }.map(Client::open_volumes) {
             None => {}
@@ -125,7 +125,7 @@ unsafe extern "C" fn pflex_disconnect(client: *mut Client) -> c_int {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pflex_open(client: Option<&Client>, name: *const c_char, volume: *mut *mut Volume) -> c_int {
-    guarded(|| {
+    catch_errors(|| {
         let (client, result) = (client.ok_or_else(|| null("client"))?, required(volume, "volume")?);
         // SAFETY: not null, and a C string by the contract.
         let name = unsafe { CStr::from_ptr(required(name, "name")?.as_ptr()) };
@@ -138,7 +138,7 @@ unsafe extern "C" fn pflex_open(client: Option<&Client>, name: *const c_char, vo
 
 #[unsafe(no_mangle)]
 extern "C" fn pflex_close(volume: Option<Box<Volume>>) -> c_int {
-    guarded(|| {
+    catch_errors(|| {
         drop(volume);
         Ok(0)
     })
@@ -239,7 +239,7 @@ unsafe extern "C" fn pflex_poll(
         for (index, Completion { tag, outcome, .. }) in completions.into_iter().enumerate() {
             let buffer = ptr::with_exposed_provenance_mut(tag.buffer_address);
             // SAFETY: the payload is that of the tag's request, whose buffer is valid until now by the contract.
-            let result = outcome.map(|payload| unsafe { deliver(payload, buffer) }).map_or_else(report, |()| 0);
+            let result = outcome.map(|payload| unsafe { deliver(payload, buffer) }).map_or_else(set_last_error, |()| 0);
             // SAFETY: there are at most `max` completions, and room for `max` events by the contract.
             unsafe { events.add(index).write(RawEvent { user_data: tag.user_data, result, reserved: 0 }) };
         }
@@ -308,15 +308,15 @@ unsafe fn deliver(payload: Payload, mut buffer: *mut u8) {
 }
 
 /// Turns a failure or a panic into a negative errno.
-fn guarded(call: impl FnOnce() -> Result<c_int, Error>) -> c_int {
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_panic| Err(Error::panicked())).unwrap_or_else(report)
+fn catch_errors(call: impl FnOnce() -> Result<c_int, Error>) -> c_int {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_panic| Err(Error::panicked())).unwrap_or_else(set_last_error)
 }
 
 fn on_volume(volume: Option<&Volume>, call: impl FnOnce(&Volume) -> Result<c_int, Error>) -> c_int {
-    guarded(|| call(volume.ok_or_else(|| null("volume"))?))
+    catch_errors(|| call(volume.ok_or_else(|| null("volume"))?))
 }
 
-fn report(error: Error) -> c_int {
+fn set_last_error(error: Error) -> c_int {
     let text = CString::new(error.to_string().replace('\0', " ")).unwrap_or_default();
     // Fails only in a thread that is ending.
     let _ = LAST_ERROR.try_with(|last| last.replace(text));
@@ -344,7 +344,7 @@ fn timeout(milliseconds: c_int) -> Option<Duration> {
 
 /// `writev` to a server that has died raises SIGPIPE, which ends a C program by default. Masking it would cost two
 /// system calls for each request. Unlike `SIG_IGN`, a handler is not passed on to programs that the application starts.
-fn survive_broken_pipes() {
+fn ignore_sigpipe() {
     const extern "C" fn ignore(_signal: c_int) {}
     // SAFETY: zeros are a valid `sigaction`, the pointers are to a local or null, and the handler does nothing.
     unsafe {
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_panic_becomes_an_error() {
-        assert_eq!(guarded(|| panic!("planted")), -libc::EIO);
+        assert_eq!(catch_errors(|| panic!("planted")), -libc::EIO);
         assert!(LAST_ERROR.with_borrow(|text| text.to_string_lossy().contains("internal error")));
     }
 }

@@ -23,9 +23,9 @@ pub(crate) fn wait(caller: &Waker) {
 /// sleeping.
 pub(crate) fn before_sleep(limit: Duration) {
     if let Some(caller) = CALLER.take()
-        && with_history(limit, BusyPoll::looks_again)
+        && with_history(limit, BusyPoll::should_poll)
     {
-        with_history(limit, |history, _| history.give_way());
+        with_history(limit, |history, _| history.yield_cpu());
         caller.wake();
     }
 }
@@ -33,7 +33,7 @@ pub(crate) fn before_sleep(limit: Duration) {
 /// Marks the end of this thread's wait.
 pub(crate) fn end(limit: Duration) {
     CALLER.set(None);
-    with_history(limit, BusyPoll::came);
+    with_history(limit, BusyPoll::record_work);
 }
 
 /// A thread may outlive its client, and the next one may have another limit.

@@ -16,60 +16,60 @@ use crate::clock::MonotonicTime;
 /// The setting `busy_poll_us` by default.
 pub const BUSY_POLL_US: u64 = 100;
 /// Upper limit of `busy_poll_us`; longer polling only wastes CPU time.
-pub const MOST_BUSY_POLL_US: u64 = 10_000;
+pub const MAX_BUSY_POLL_US: u64 = 10_000;
 
 /// A yield longer than this indicates an unrelated CPU-bound thread.
 const LONG_YIELD: Duration = Duration::from_millis(1);
 /// Yielding is suspended for this long after a long yield, limiting the loss to a few per cent.
 const YIELD_PAUSE: Duration = Duration::from_millis(100);
 /// After this many consecutive long waits, the next wait sleeps without polling.
-const VAIN: u8 = 3;
+const MAX_MISSES: u8 = 3;
 
 /// The busy-polling state of one NBD connection or one thread that calls the library.
 #[derive(Clone, Copy, Debug)]
 pub struct BusyPoll {
     /// Maximum polling time per wait; zero disables polling.
-    most: Duration,
+    max: Duration,
     waiting_since: Option<MonotonicTime>,
-    vain: u8,
+    misses: u8,
     yields: Yields,
 }
 
 impl BusyPoll {
     /// Polls for up to `max` in each wait.
-    pub fn new(most: Duration) -> Self {
-        Self { most, waiting_since: None, vain: 0, yields: Yields::default() }
+    pub fn new(max: Duration) -> Self {
+        Self { max, waiting_since: None, misses: 0, yields: Yields::default() }
     }
 
     /// Returns whether polling is enabled.
-    pub fn is_on(&self) -> bool {
-        !self.most.is_zero()
+    pub fn is_enabled(&self) -> bool {
+        !self.max.is_zero()
     }
 
     /// Called when idle; returns whether to poll again instead of sleeping. A wait shorter than `max` re-enables
     /// polling.
-    pub fn looks_again(&mut self, now: MonotonicTime) -> bool {
+    pub fn should_poll(&mut self, now: MonotonicTime) -> bool {
         let since = *self.waiting_since.get_or_insert(now);
-        self.vain < VAIN && now.since(since) < self.most && self.yields.may_yield(now)
+        self.misses < MAX_MISSES && now.since(since) < self.max && self.yields.may_yield(now)
     }
 
     /// Records that work arrived, ending the current wait.
-    pub fn came(&mut self, now: MonotonicTime) {
+    pub fn record_work(&mut self, now: MonotonicTime) {
         if let Some(since) = self.waiting_since.take() {
-            self.vain = if now.since(since) <= self.most { 0 } else { VAIN.min(self.vain + 1) };
+            self.misses = if now.since(since) <= self.max { 0 } else { MAX_MISSES.min(self.misses + 1) };
         }
     }
 
     /// Yields the CPU between two polls.
-    pub fn give_way(&mut self) {
-        self.yields.give_way();
+    pub fn yield_cpu(&mut self) {
+        self.yields.yield_cpu();
     }
 
     /// Reschedules this task after one poll of the sockets, letting other tasks and threads run first.
     pub fn poll_again(&mut self, context: &mut Context<'_>) {
         // The first poll of `yield_now` defers the task until the runtime has polled its sockets.
         let _pending = pin!(tokio::task::yield_now()).poll(context);
-        self.give_way();
+        self.yield_cpu();
     }
 }
 
@@ -86,15 +86,15 @@ impl Yields {
     }
 
     /// Yields the CPU if [`Self::may_yield`].
-    pub fn give_way(&mut self) {
+    pub fn yield_cpu(&mut self) {
         let before = MonotonicTime::now();
         if self.may_yield(before) {
             std::thread::yield_now();
-            self.yielded(before, MonotonicTime::now());
+            self.record_yield(before, MonotonicTime::now());
         }
     }
 
-    fn yielded(&mut self, from: MonotonicTime, to: MonotonicTime) {
+    fn record_yield(&mut self, from: MonotonicTime, to: MonotonicTime) {
         if to.since(from) > LONG_YIELD {
             self.last_long = Some(to);
         }
@@ -105,7 +105,7 @@ impl Yields {
 mod tests {
     use super::*;
 
-    const MOST: Duration = Duration::from_micros(100);
+    const MAX_POLL: Duration = Duration::from_micros(100);
 
     fn at(micros: u64) -> MonotonicTime {
         MonotonicTime::from_start(Duration::from_micros(micros))
@@ -113,21 +113,21 @@ mod tests {
 
     /// Simulates a wait from `from` to `to`; returns the microseconds spent polling.
     fn wait(busy: &mut BusyPoll, from: u64, to: u64) -> u64 {
-        let looked = (from..to).take_while(|now| busy.looks_again(at(*now))).count();
-        busy.came(at(to));
+        let looked = (from..to).take_while(|now| busy.should_poll(at(*now))).count();
+        busy.record_work(at(to));
         looked as u64
     }
 
     #[test]
-    fn a_short_wait_is_looked_through_and_a_long_one_up_to_the_limit() {
-        let mut busy = BusyPoll::new(MOST);
+    fn a_short_wait_is_polled_throughout_and_a_long_one_up_to_the_limit() {
+        let mut busy = BusyPoll::new(MAX_POLL);
         assert_eq!(wait(&mut busy, 0, 40), 40);
         assert_eq!(wait(&mut busy, 50, 5_000), 100);
     }
 
     #[test]
-    fn long_waits_end_it_and_a_short_one_begins_it_anew() {
-        let mut busy = BusyPoll::new(MOST);
+    fn long_waits_stop_polling_and_a_short_one_resumes_it() {
+        let mut busy = BusyPoll::new(MAX_POLL);
         let looked: Vec<_> = (0..5).map(|n| wait(&mut busy, n * 1_000, n * 1_000 + 500)).collect();
         assert_eq!(looked, [100, 100, 100, 0, 0]);
         assert_eq!(wait(&mut busy, 10_000, 10_050), 0, "slept, and too short for that");
@@ -137,26 +137,26 @@ mod tests {
     #[test]
     fn a_long_yield_is_followed_by_a_time_without_any() {
         let mut yields = Yields::default();
-        yields.yielded(at(0), at(300));
+        yields.record_yield(at(0), at(300));
         assert!(yields.may_yield(at(301)));
-        yields.yielded(at(1_000), at(4_000));
+        yields.record_yield(at(1_000), at(4_000));
         assert!(!yields.may_yield(at(103_999)));
         assert!(yields.may_yield(at(104_000)));
     }
 
     /// Next to a CPU-bound thread, polled waits are long and sleeping waits are short.
     #[test]
-    fn on_a_busy_host_a_short_wait_does_not_begin_it_anew() {
-        let mut busy = BusyPoll::new(MOST);
-        busy.yields.yielded(at(0), at(3_000));
+    fn on_a_busy_host_a_short_wait_does_not_resume_polling() {
+        let mut busy = BusyPoll::new(MAX_POLL);
+        busy.yields.record_yield(at(0), at(3_000));
         assert_eq!(wait(&mut busy, 3_000, 3_050) + wait(&mut busy, 4_000, 4_050), 0);
         assert_eq!(wait(&mut busy, 103_000, 103_050), 50);
     }
 
     #[test]
-    fn switched_off_it_never_looks_again() {
+    fn a_zero_limit_disables_polling() {
         let mut busy = BusyPoll::new(Duration::ZERO);
-        assert!(!busy.is_on());
+        assert!(!busy.is_enabled());
         assert_eq!(wait(&mut busy, 0, 10) + wait(&mut busy, 20, 20) + wait(&mut busy, 30, 31), 0);
     }
 }

@@ -15,7 +15,7 @@ const SCHEME: &str = "pflex://";
 
 /// The role of a process in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Part {
+pub enum ProcessRole {
     /// Metadata manager.
     Mdm,
     /// Storage data server.
@@ -26,7 +26,7 @@ pub enum Part {
     Mgmt,
 }
 
-impl Part {
+impl ProcessRole {
     /// Returns the persisted code; these values must never change.
     pub const fn code(self) -> u32 {
         match self {
@@ -38,7 +38,7 @@ impl Part {
     }
 
     /// Returns the role for a persisted code, or `None` if the code is unknown.
-    pub const fn of(code: u32) -> Option<Self> {
+    pub const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Mdm),
             2 => Some(Self::Sds),
@@ -49,7 +49,7 @@ impl Part {
     }
 
     /// Returns the spelling used in commands and certificates.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Mdm => "mdm",
             Self::Sds => "sds",
@@ -59,66 +59,66 @@ impl Part {
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for ProcessRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        f.write_str(self.as_str())
     }
 }
 
 /// An unknown role name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("unknown role `{0}`; expected one of mdm, sds, sdc, mgmt")]
-pub struct ParsePartError(String);
+pub struct ParseRoleError(String);
 
-impl FromStr for Part {
-    type Err = ParsePartError;
+impl FromStr for ProcessRole {
+    type Err = ParseRoleError;
 
-    fn from_str(text: &str) -> Result<Self, ParsePartError> {
+    fn from_str(text: &str) -> Result<Self, ParseRoleError> {
         let parts = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
-        parts.into_iter().find(|part| part.word() == text).ok_or_else(|| ParsePartError(text.to_owned()))
+        parts.into_iter().find(|part| part.as_str() == text).ok_or_else(|| ParseRoleError(text.to_owned()))
     }
 }
 
 /// A process of a cluster, as its certificate names it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Member {
+pub struct ProcessIdentity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The process's role.
-    pub part: Part,
+    pub role: ProcessRole,
     /// The process's id within its role; unlike a name, it never changes.
     pub id: u64,
 }
 
-impl fmt::Display for Member {
+impl fmt::Display for ProcessIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.part, self.id)
+        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.role, self.id)
     }
 }
 
-/// Text that is not a valid [`Member`] URI.
+/// Text that is not a valid [`ProcessIdentity`] URI.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is not pflex://CLUSTER/ROLE/ID")]
-pub struct ParseMemberError(String);
+pub struct ParseIdentityError(String);
 
-impl FromStr for Member {
-    type Err = ParseMemberError;
+impl FromStr for ProcessIdentity {
+    type Err = ParseIdentityError;
 
-    fn from_str(text: &str) -> Result<Self, ParseMemberError> {
+    fn from_str(text: &str) -> Result<Self, ParseIdentityError> {
         let parsed = text.strip_prefix(SCHEME).and_then(|rest| {
             let mut parts = rest.split('/');
             let cluster = ClusterId(Uuid::try_parse(parts.next()?).ok()?);
-            let (part, id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-            parts.next().is_none().then_some(Self { cluster, part, id })
+            let (role, id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+            parts.next().is_none().then_some(Self { cluster, role, id })
         });
         // Accept only the canonical form, which is all that the built-in CA issues.
-        parsed.filter(|member| member.to_string() == text).ok_or_else(|| ParseMemberError(text.to_owned()))
+        parsed.filter(|member| member.to_string() == text).ok_or_else(|| ParseIdentityError(text.to_owned()))
     }
 }
 
-impl Member {
+impl ProcessIdentity {
     /// Returns the certificate's identity; `None` unless it has exactly one `pflex://` URI and that URI is valid.
-    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = EndEntityCert::try_from(certificate).ok()?;
         let mut named = certificate.valid_uri_names().filter(|name| name.starts_with(SCHEME));
         let first = named.next()?.parse().ok()?;
@@ -128,16 +128,16 @@ impl Member {
 
 /// Whether a certificate names a process in a way that this build cannot read, such as with a newer role. It must not
 /// pass for a certificate without a name, whose holder may do everything.
-pub(crate) fn names_unknown_member(certificate: &CertificateDer<'_>) -> bool {
+pub(crate) fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
     let is_named = |parsed: EndEntityCert<'_>| parsed.valid_uri_names().any(|name| name.starts_with(SCHEME));
-    Member::of(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)
+    ProcessIdentity::from_certificate(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)
 }
 
 /// The contents of a process's certificate. Parsing verifies nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Leaf {
+pub struct LeafCertificate {
     /// `None` for a certificate from the operator's own CA.
-    pub member: Option<Member>,
+    pub member: Option<ProcessIdentity>,
     /// Start of the validity period, in milliseconds since 1970.
     pub not_before_ms: u64,
     /// End of the validity period, in milliseconds since 1970.
@@ -148,7 +148,7 @@ pub struct Leaf {
     pub hosts: Vec<String>,
 }
 
-impl Leaf {
+impl LeafCertificate {
     /// Parses the first certificate of a PEM chain.
     pub fn from_pem(chain: &[u8]) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(chain).ok()?;
@@ -156,7 +156,7 @@ impl Leaf {
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         let names = parsed.subject_alternative_name().ok()?;
         Some(Self {
-            member: Member::of(&der),
+            member: ProcessIdentity::from_certificate(&der),
             not_before_ms: ms(parsed.validity().not_before.timestamp()),
             not_after_ms: ms(parsed.validity().not_after.timestamp()),
             public_key: parsed.public_key().subject_public_key.data.to_vec(),
@@ -187,7 +187,7 @@ pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
 }
 
 /// The CAs in a PEM file that a cluster has made itself, each as PEM, by cluster and generation.
-pub fn cluster_authorities(pem: &str) -> BTreeMap<(ClusterId, u32), String> {
+pub fn cluster_cas(pem: &str) -> BTreeMap<(ClusterId, u32), String> {
     let authority = |block: &str| {
         let der = CertificateDer::from_pem_slice(block.as_bytes()).ok()?;
         let (_, parsed) = parse_x509_certificate(&der).ok().filter(|(_, it)| it.subject() == it.issuer())?;
@@ -203,8 +203,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_read_as_it_was_written_and_nothing_else_is_one() {
-        let member = Member { cluster: ClusterId(Uuid::from_u128(7)), part: Part::Sds, id: 3 };
+    fn only_the_canonical_identity_uri_parses() {
+        let member = ProcessIdentity { cluster: ClusterId(Uuid::from_u128(7)), role: ProcessRole::Sds, id: 3 };
         let text = member.to_string();
         assert_eq!(text, "pflex://00000000-0000-0000-0000-000000000007/sds/3");
         assert_eq!(text.parse(), Ok(member));
@@ -218,7 +218,7 @@ mod tests {
             "pflex://00000000-0000-0000-0000-000000000007/root/3",
             "pflex://00000000000000000000000000000007/sds/3",
         ] {
-            assert!(bad.parse::<Member>().is_err(), "{bad}");
+            assert!(bad.parse::<ProcessIdentity>().is_err(), "{bad}");
         }
     }
 }

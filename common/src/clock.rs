@@ -40,7 +40,7 @@ impl MonotonicTime {
 ///
 /// Followers start an election after 0.8 to 1 s of silence, and the new leader gives servers 3 s to reconnect. A
 /// shorter period would drive servers away from a merely slow leader; a longer one would use up more of the 3 s.
-pub const LEADS_UNANSWERED: Duration = Duration::from_secs(1);
+pub const MAX_QUORUM_ACK_AGE: Duration = Duration::from_secs(1);
 
 /// Milliseconds since 1970 in UTC as RFC 3339.
 pub fn rfc3339(ms: u64) -> String {

@@ -42,7 +42,7 @@ impl FileSystemSpace {
     ///
     /// # Errors
     /// The system's.
-    pub fn of(path: &Path) -> io::Result<Self> {
+    pub fn measure(path: &Path) -> io::Result<Self> {
         let stats = rustix::fs::statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         Ok(Self { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_private_is_its_owners_alone_whatever_a_crash_left() {
+    fn a_private_file_has_mode_0600_whatever_a_crash_left() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tokens");

@@ -17,7 +17,7 @@ use crate::telemetry::trace::Context;
 const READ_SIZE: usize = 128 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call. A new buffer for each read
 /// would be worse, because frames still in use keep the previous one alive.
-const LEAST_READ_SIZE: usize = 16 << 10;
+const MIN_READ_SIZE: usize = 16 << 10;
 /// A payload that takes more than one read begins on such a boundary in memory, so that it can go to a disk without a copy.
 const PAGE_SIZE: usize = 4096;
 
@@ -60,8 +60,8 @@ impl Frame {
     }
 
     /// Returns whether the MAC at the end of the body verifies under the session key.
-    pub fn opens(&self, key: &SessionKey) -> bool {
-        key.opens(&mac_header(&self.raw_header), &self.body)
+    pub fn has_valid_mac(&self, key: &SessionKey) -> bool {
+        key.verify_mac(&mac_header(&self.raw_header), &self.body)
     }
 }
 
@@ -114,16 +114,16 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// [`FramesError::Frame`].
     pub fn buffered(&mut self) -> Result<Option<Frame>, FramesError> {
         let Some(raw_header) = self.buffer.first_chunk::<HEADER_SIZE>().copied() else {
-            self.make_room(0);
+            self.reserve(0);
             return Ok(None);
         };
         let header = FrameHeader::parse(&raw_header)?;
         let total = HEADER_SIZE + header.rest_len();
         if self.buffer.len() < total {
             if header.payload_len as usize > READ_SIZE {
-                self.make_aligned_room(HEADER_SIZE + header.body_len as usize, total);
+                self.reserve_aligned(HEADER_SIZE + header.body_len as usize, total);
             } else {
-                self.make_room(total - self.buffer.len());
+                self.reserve(total - self.buffer.len());
             }
             return Ok(None);
         }
@@ -139,14 +139,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Reserves buffer space for the next read, and for at least `missing` bytes.
-    fn make_room(&mut self, missing: usize) {
-        if self.buffer.capacity() - self.buffer.len() < missing.max(LEAST_READ_SIZE) {
+    fn reserve(&mut self, missing: usize) {
+        if self.buffer.capacity() - self.buffer.len() < missing.max(MIN_READ_SIZE) {
             self.buffer.reserve(missing.max(READ_SIZE));
         }
     }
 
     /// Reserves space for the whole current frame, with its payload page-aligned.
-    fn make_aligned_room(&mut self, payload_at: usize, total: usize) {
+    fn reserve_aligned(&mut self, payload_at: usize, total: usize) {
         let padding = |buffer: &BytesMut| buffer.as_ptr().wrapping_add(payload_at).align_offset(PAGE_SIZE);
         if self.buffer.capacity() >= total && padding(&self.buffer) == 0 {
             return;
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_cut_inside_a_frame_is_an_error() {
+    async fn a_stream_truncated_inside_a_frame_is_an_error() {
         let mut queue = FrameQueue::default();
         queue.push(FrameKind::Read, 1, &1_u64, Bytes::new());
         let mut bytes = Vec::new();
@@ -318,19 +318,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sealed_frame_opens_with_its_session_key_and_says_which_span_it_works_for() {
+    async fn a_frame_verifies_with_its_session_key_and_carries_its_trace_context() {
         let trace = Context::root();
         let key = token::TokenKey::from_bytes([3; 32]).session_key(&[0; 16], &Default::default(), Default::default());
         let mut queue = FrameQueue::default();
         queue.push_with(Bytes::from_static(b"xyz"), |payload_len, out| {
             encode_traced_frame(FrameKind::Write, 9, Some(trace.to_bytes()), payload_len, out, |header, body| {
-                key.seal(header, &77_u64, body);
+                key.append_with_mac(header, &77_u64, body);
             });
         });
         let mut bytes = Vec::new();
         queue.send_all(&mut bytes).await.unwrap();
         let frame = FrameReader::new(&bytes[..]).next().await.unwrap().unwrap();
-        assert!(frame.opens(&key));
-        assert_eq!((token::unsealed::<u64>(&frame.body), frame.trace), (Ok(77), Some(trace)));
+        assert!(frame.has_valid_mac(&key));
+        assert_eq!((token::decode_unverified::<u64>(&frame.body), frame.trace), (Ok(77), Some(trace)));
     }
 }

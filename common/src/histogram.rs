@@ -10,8 +10,8 @@ use std::{
 };
 
 /// Buckets per power of two.
-const PARTS: u64 = 4;
-const BUCKETS: usize = (33 * PARTS) as usize;
+const SUB_BUCKETS: u64 = 4;
+const BUCKETS: usize = (33 * SUB_BUCKETS) as usize;
 
 /// A latency histogram with logarithmic buckets.
 pub struct Histogram {
@@ -51,7 +51,7 @@ impl Histogram {
     /// Returns the current counts.
     pub fn snapshot(&self) -> Snapshot {
         let counts = self.buckets.iter().map(|count| count.load(Relaxed)).enumerate();
-        let buckets = counts.filter(|(_, count)| *count > 0).map(|(bucket, count)| (highest_in(bucket), count));
+        let buckets = counts.filter(|(_, count)| *count > 0).map(|(bucket, count)| (upper_bound(bucket), count));
         Snapshot { buckets: buckets.collect(), sum_us: self.sum_us.load(Relaxed) }
     }
 }
@@ -88,22 +88,22 @@ impl Snapshot {
     }
 }
 
-/// Values below `PARTS` get a bucket each; otherwise the two bits after the leading one select the quarter.
+/// Values below `SUB_BUCKETS` get a bucket each; otherwise the two bits after the leading one select the quarter.
 fn bucket_of(us: u64) -> usize {
-    if us < PARTS {
+    if us < SUB_BUCKETS {
         return us as usize;
     }
     let power = u64::from(us.ilog2());
-    let quarter = (us >> (power - 2)) & (PARTS - 1);
-    ((power - 1) * PARTS + quarter) as usize
+    let quarter = (us >> (power - 2)) & (SUB_BUCKETS - 1);
+    ((power - 1) * SUB_BUCKETS + quarter) as usize
 }
 
-fn highest_in(bucket: usize) -> u64 {
+fn upper_bound(bucket: usize) -> u64 {
     let bucket = bucket as u64;
-    if bucket < PARTS {
+    if bucket < SUB_BUCKETS {
         return bucket;
     }
-    let (power, quarter) = (bucket / PARTS + 1, bucket % PARTS);
+    let (power, quarter) = (bucket / SUB_BUCKETS + 1, bucket % SUB_BUCKETS);
     (1 << power) + ((quarter + 1) << (power - 2)) - 1
 }
 
@@ -116,9 +116,9 @@ mod tests {
         let numbers = (0..100_000).chain((5..32).flat_map(|power| [(1 << power) - 1, 1 << power, (1 << power) + 1]));
         for us in numbers.chain([u64::from(u32::MAX)]) {
             let bucket = bucket_of(us);
-            let most = highest_in(bucket);
+            let most = upper_bound(bucket);
             assert!(most >= us && most <= us + us / 4, "{us} is in the bucket up to {most}");
-            assert!(bucket == 0 || highest_in(bucket - 1) < us, "{us} belongs in an earlier bucket");
+            assert!(bucket == 0 || upper_bound(bucket - 1) < us, "{us} belongs in an earlier bucket");
         }
     }
 

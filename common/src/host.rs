@@ -7,15 +7,15 @@ use std::{fs, thread};
 use pflex_proto::pb::{HostInfo, Metric};
 
 /// Strings are truncated to this many bytes.
-const MOST_BYTES: usize = 128;
+const MAX_BYTES: usize = 128;
 
 /// The machine, as Linux describes it.
 pub fn info() -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     HostInfo {
         host_name: name(),
-        os: short(&os_name(&read("/etc/os-release"))),
-        kernel: short(&read("/proc/sys/kernel/osrelease")),
+        os: truncate(&os_name(&read("/etc/os-release"))),
+        kernel: truncate(&read("/proc/sys/kernel/osrelease")),
         architecture: std::env::consts::ARCH.to_owned(),
         booted_at_ms: boot_time_s(&read("/proc/stat")).saturating_mul(1_000),
         cores: thread::available_parallelism().map_or(0, |n| u32::try_from(n.get()).unwrap_or(u32::MAX)),
@@ -25,7 +25,7 @@ pub fn info() -> HostInfo {
 
 /// Returns the host name, or an empty string if it cannot be read.
 pub fn name() -> String {
-    short(&fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default())
+    truncate(&fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default())
 }
 
 /// The resource usage of this process.
@@ -53,9 +53,9 @@ pub fn process_metrics() -> Vec<Metric> {
     }
 }
 
-fn short(text: &str) -> String {
+fn truncate(text: &str) -> String {
     let mut text: String = text.trim().chars().filter(|c| !c.is_control()).collect();
-    while text.len() > MOST_BYTES {
+    while text.len() > MAX_BYTES {
         text.pop();
     }
     text
@@ -89,13 +89,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_linux_says_is_read_and_what_is_missing_is_left_out() {
+    fn proc_values_are_parsed_and_missing_ones_are_omitted() {
         assert_eq!(os_name("ID=debian\nPRETTY_NAME=\"Debian GNU/Linux 12\"\n"), "Debian GNU/Linux 12");
         assert_eq!(boot_time_s("cpu 1 2\nbtime 1763780000\nprocesses 3\n"), 1_763_780_000);
         assert_eq!(kilobytes("VmPeak: 9 kB\nVmRSS:\t    1234 kB\n", "VmRSS:"), 1_234 * 1_024);
         assert_eq!((os_name(""), boot_time_s("x"), kilobytes("VmRSS: much", "VmRSS:")), (String::new(), 0, 0));
-        assert_eq!(short(" a\u{7}b \n"), "ab");
-        assert_eq!(short(&"x".repeat(999)).len(), MOST_BYTES);
+        assert_eq!(truncate(" a\u{7}b \n"), "ab");
+        assert_eq!(truncate(&"x".repeat(999)).len(), MAX_BYTES);
         assert!(info().cores > 0 && process_metrics().len() <= 1 && usage().threads > 0);
     }
 }

@@ -19,7 +19,7 @@ use rustls::{
 use crate::text_file;
 
 /// The CA certificate file.
-pub const AUTHORITY: &str = "ca-cert.pem";
+pub const CA_CERTIFICATE: &str = "ca-cert.pem";
 /// The server's certificate.
 pub const SERVER_CERTIFICATE: &str = "server-cert.pem";
 /// Its key.
@@ -52,7 +52,7 @@ pub enum TlsError {
     },
     /// A certificate is not usable as a CA.
     #[error("{path} is not a valid CA certificate: {source}")]
-    Authority {
+    InvalidCa {
         /// The file.
         path: PathBuf,
         /// The underlying error.
@@ -63,7 +63,7 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
     /// The certificate and key do not match, or use an unsupported algorithm.
     #[error("the certificate and key in {dir} cannot be used: {source}")]
-    Pair {
+    KeyPair {
         /// The certificate directory.
         dir: PathBuf,
         /// The underlying error.
@@ -73,13 +73,13 @@ pub enum TlsError {
 
 /// The client certificate policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Clients {
+pub enum ClientCertificates {
     /// A certificate signed by the CA is required.
-    Verified,
+    Required,
     /// A certificate is optional, but one from another CA is rejected.
-    Asked,
+    Optional,
     /// No certificate is requested: traffic is encrypted, but clients are not authenticated.
-    Anyone,
+    NotRequested,
 }
 
 /// What a server needs to speak TLS with programs outside the cluster, from the files in `dir`. It accepts TLS 1.2
@@ -87,18 +87,19 @@ pub enum Clients {
 ///
 /// # Errors
 /// [`TlsError`]; names the file.
-pub fn server(dir: &Path, clients: Clients) -> Result<Arc<ServerConfig>, TlsError> {
+pub fn server(dir: &Path, clients: ClientCertificates) -> Result<Arc<ServerConfig>, TlsError> {
     let chain = certificates(&dir.join(SERVER_CERTIFICATE))?;
     let key = private_key(&dir.join(SERVER_KEY))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let wrong_pair = |source| TlsError::Pair { dir: dir.to_owned(), source };
+    let wrong_pair = |source| TlsError::KeyPair { dir: dir.to_owned(), source };
     let versions = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13, &TLS12]);
     let builder = versions.map_err(wrong_pair)?;
     let builder = match clients {
-        Clients::Anyone => builder.with_no_client_auth(),
-        Clients::Verified | Clients::Asked => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(authority(dir)?), provider);
-            let verifier = if clients == Clients::Asked { verifier.allow_unauthenticated() } else { verifier };
+        ClientCertificates::NotRequested => builder.with_no_client_auth(),
+        ClientCertificates::Required | ClientCertificates::Optional => {
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(load_cas(dir)?), provider);
+            let verifier =
+                if clients == ClientCertificates::Optional { verifier.allow_unauthenticated() } else { verifier };
             builder.with_client_cert_verifier(verifier.build()?)
         }
     };
@@ -113,18 +114,18 @@ pub fn certified_key(dir: &Path) -> Result<CertifiedKey, TlsError> {
     let chain = certificates(&dir.join(SERVER_CERTIFICATE))?;
     let key = private_key(&dir.join(SERVER_KEY))?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
-        .map_err(|source| TlsError::Pair { dir: dir.to_owned(), source })
+        .map_err(|source| TlsError::KeyPair { dir: dir.to_owned(), source })
 }
 
 /// Loads the trusted CAs from `dir`.
 ///
 /// # Errors
 /// [`TlsError`]; names the file.
-pub fn authority(dir: &Path) -> Result<RootCertStore, TlsError> {
-    let path = dir.join(AUTHORITY);
+pub fn load_cas(dir: &Path) -> Result<RootCertStore, TlsError> {
+    let path = dir.join(CA_CERTIFICATE);
     let mut roots = RootCertStore::empty();
     for certificate in certificates(&path)? {
-        roots.add(certificate).map_err(|source| TlsError::Authority { path: path.clone(), source })?;
+        roots.add(certificate).map_err(|source| TlsError::InvalidCa { path: path.clone(), source })?;
     }
     Ok(roots)
 }
@@ -162,21 +163,21 @@ mod tests {
         let (certificates, keys) = (text_file::encodings(&certificates), text_file::encodings(&keys));
         assert!(!keys.is_empty());
         for (certificate, key) in certificates.iter().zip(&keys) {
-            for (file, bytes) in [(AUTHORITY, certificate), (SERVER_CERTIFICATE, certificate), (SERVER_KEY, key)] {
+            for (file, bytes) in [(CA_CERTIFICATE, certificate), (SERVER_CERTIFICATE, certificate), (SERVER_KEY, key)] {
                 std::fs::write(dir.path().join(file), bytes).unwrap();
             }
-            server(dir.path(), Clients::Verified).unwrap();
+            server(dir.path(), ClientCertificates::Required).unwrap();
             assert_eq!(certified_key(dir.path()).unwrap().cert, [pair.cert.der().clone()]);
         }
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn the_error_names_a_missing_or_empty_file() {
         let dir = tempfile::tempdir().unwrap();
-        let error = server(dir.path(), Clients::Verified).unwrap_err().to_string();
+        let error = server(dir.path(), ClientCertificates::Required).unwrap_err().to_string();
         assert!(error.contains(SERVER_CERTIFICATE), "{error}");
         std::fs::write(dir.path().join(SERVER_CERTIFICATE), "no certificate").unwrap();
-        let error = server(dir.path(), Clients::Anyone).unwrap_err();
+        let error = server(dir.path(), ClientCertificates::NotRequested).unwrap_err();
         assert!(matches!(error, TlsError::Empty { .. }), "{error}");
     }
 }

@@ -69,7 +69,7 @@ pub enum KeyError {
     },
     /// The volume key was wrapped with a different client key.
     #[error("the volume's {WRONG_KEY}")]
-    Another,
+    WrongKey,
     /// The system's random number generator failed.
     #[error("the system's random number generator failed")]
     Random,
@@ -127,7 +127,7 @@ impl KeyRing {
     /// # Errors
     /// When none of these keys did.
     pub fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, KeyError> {
-        self.0.iter().find_map(|key| key.unwrap(wrapped).ok()).ok_or(KeyError::Another)
+        self.0.iter().find_map(|key| key.unwrap(wrapped).ok()).ok_or(KeyError::WrongKey)
     }
 
     /// The [`ClientKey::fingerprint`] of each key.
@@ -202,11 +202,11 @@ impl ClientKey {
     /// # Errors
     /// When it was wrapped with another key, or is damaged.
     pub fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, KeyError> {
-        let (nonce, sealed) = wrapped.split_first_chunk::<NONCE_LEN>().ok_or(KeyError::Another)?;
+        let (nonce, sealed) = wrapped.split_first_chunk::<NONCE_LEN>().ok_or(KeyError::WrongKey)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let opened = self.key.open_in_place(nonce, Aad::from(PURPOSE), &mut sealed).map_err(|_| KeyError::Another)?;
-        <[u8; VOLUME_KEY_BYTES]>::try_from(&*opened).map(Zeroizing::new).map_err(|_| KeyError::Another)
+        let opened = self.key.open_in_place(nonce, Aad::from(PURPOSE), &mut sealed).map_err(|_| KeyError::WrongKey)?;
+        <[u8; VOLUME_KEY_BYTES]>::try_from(&*opened).map(Zeroizing::new).map_err(|_| KeyError::WrongKey)
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
         assert_ne!(*volume, [0; VOLUME_KEY_BYTES]);
         assert!(!wrapped.windows(16).any(|part| volume.windows(16).any(|other| part == other)));
         assert_ne!(*key('a').unwrap(&key('a').new_volume_key().unwrap()).unwrap(), *volume, "each has its own");
-        assert!(matches!(key('b').unwrap(&wrapped), Err(KeyError::Another)));
+        assert!(matches!(key('b').unwrap(&wrapped), Err(KeyError::WrongKey)));
         for at in 0..wrapped.len() {
             let mut damaged = wrapped.clone();
             damaged[at] ^= 1;

@@ -14,13 +14,13 @@ use std::{
 };
 
 use pflex_common::{
-    certificate::Leaf,
+    certificate::LeafCertificate,
     clock::{rfc3339, wall_ms},
     durable::{self, DurableError},
-    mdm::{MdmClient, MdmError, Patience},
-    net::{Endpoint, TlsContext, identity::Encryption},
+    mdm::{CallTimeouts, MdmClient, MdmError},
+    net::{Endpoint, TlsContext, identity::TlsMode},
     text_file,
-    tls::{AUTHORITY, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
+    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
 use pflex_proto::pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest, joining_client::JoiningClient};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -28,24 +28,24 @@ use tokio::time::Instant;
 
 /// The certificate subdirectory of a data directory.
 const DIR: &str = "tls";
-/// File with the TLS mode used when the configuration sets none: an [`Encryption`] name, or [`NONE`].
-const MODE: &str = "mode";
+/// File with the TLS mode used when the configuration sets none: an [`TlsMode`] name, or [`NONE`].
+const MODE_FILE: &str = "mode";
 const NONE: &str = "none";
 /// File with the next renewal time, in wall-clock milliseconds.
 pub const DUE: &str = "renew-at";
 /// DNS names and IP addresses to ask for in each certificate, one a line.
-const HOSTS: &str = "hosts";
+const HOSTS_FILE: &str = "hosts";
 /// How soon a change of the clock or of the certificate file is noticed.
 const TICK: Duration = Duration::from_secs(5);
 /// After a failed reissue, unless the cluster refused it: the process is locked out until one succeeds.
 const RETRY_REISSUE: Duration = Duration::from_secs(5);
 /// Maximum sleep between renewal checks, since the wall clock may be changed.
-const LOOK_EVERY: Duration = Duration::from_secs(600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Retry interval after a failed renewal; a third of the certificate's lifetime remains.
 const RETRY: Duration = Duration::from_secs(60);
 /// Time after a CA rotation by which all running processes trust the new CA.
-const OTHERS_FOLLOW: Duration = Duration::from_secs(3_600);
-const PATIENCE: Duration = Duration::from_secs(30);
+const CA_PROPAGATION_TIME: Duration = Duration::from_secs(3_600);
+const MDM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a key or a certificate cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ pub enum CertificateError {
     Key(PathBuf, rcgen::Error),
     /// A file could not be replaced.
     #[error("{0}: {reason}", reason = .0.io())]
-    Unwritten(#[from] DurableError),
+    Write(#[from] DurableError),
 }
 
 /// Why a renewal failed.
@@ -103,7 +103,7 @@ impl Certificates {
     }
 
     /// The process's key, made if there is none.
-    pub fn own_key(&self) -> Result<KeyPair, CertificateError> {
+    pub fn load_or_create_key(&self) -> Result<KeyPair, CertificateError> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
         made.map_err(|error| CertificateError::Io(format!("create {}", self.0.display()), error))?;
         let path = self.0.join(SERVER_KEY);
@@ -120,12 +120,12 @@ impl Certificates {
 
     /// Saves the host that the process was given as its address, so that every later certificate names it too.
     pub fn save_host(&self, host: &str) -> Result<(), CertificateError> {
-        Ok(durable::replace_private(&self.0.join(HOSTS), format!("{host}\n").as_bytes())?)
+        Ok(durable::replace_private(&self.0.join(HOSTS_FILE), format!("{host}\n").as_bytes())?)
     }
 
     /// The hosts to ask for in a certificate. The MDMs add those that the process registered.
     pub fn hosts(&self) -> Vec<String> {
-        let text = std::fs::read_to_string(self.0.join(HOSTS)).unwrap_or_default();
+        let text = std::fs::read_to_string(self.0.join(HOSTS_FILE)).unwrap_or_default();
         text.split_whitespace().map(str::to_owned).collect()
     }
 
@@ -135,23 +135,23 @@ impl Certificates {
     }
 
     /// Persists the certificates issued by the cluster.
-    pub fn write(&self, given: &pb::Certificates) -> Result<(), CertificateError> {
-        Ok(self.keep(given)?)
+    pub fn write(&self, issued: &pb::Certificates) -> Result<(), CertificateError> {
+        Ok(self.save(issued)?)
     }
 
-    pub(crate) fn keep(&self, given: &pb::Certificates) -> Result<(), DurableError> {
-        durable::replace_private(&self.0.join(AUTHORITY), given.authorities.as_bytes())?;
+    pub(crate) fn save(&self, issued: &pb::Certificates) -> Result<(), DurableError> {
+        durable::replace_private(&self.0.join(CA_CERTIFICATE), issued.authorities.as_bytes())?;
         // A console receives only the CAs, no certificate.
-        if given.chain.is_empty() {
+        if issued.chain.is_empty() {
             return Ok(());
         }
-        durable::replace_private(&self.0.join(SERVER_CERTIFICATE), given.chain.as_bytes())?;
-        durable::replace_private(&self.0.join(DUE), due(wall_ms(), given.valid_ms).to_string().as_bytes())
+        durable::replace_private(&self.0.join(SERVER_CERTIFICATE), issued.chain.as_bytes())?;
+        durable::replace_private(&self.0.join(DUE), renewal_time(wall_ms(), issued.valid_ms).to_string().as_bytes())
     }
 
     /// Loads the persisted TLS mode; `None` means plaintext.
-    pub(crate) fn taken(&self) -> Result<Option<Encryption>, String> {
-        let path = self.0.join(MODE);
+    pub(crate) fn load_mode(&self) -> Result<Option<TlsMode>, String> {
+        let path = self.0.join(MODE_FILE);
         let text = durable::read_if_exists(&path).map_err(|error| format!("{error}: {}", error.io()))?;
         match text.as_deref().map(String::from_utf8_lossy).as_deref().map(str::trim) {
             None | Some(NONE) => Ok(None),
@@ -160,16 +160,16 @@ impl Certificates {
     }
 
     /// Persists the TLS mode so that it survives a restart.
-    pub(crate) fn take(&self, encryption: Option<Encryption>) -> Result<(), DurableError> {
-        let word = encryption.map_or(NONE, Encryption::word);
-        durable::replace_private(&self.0.join(MODE), format!("{word}\n").as_bytes())
+    pub(crate) fn save_mode(&self, encryption: Option<TlsMode>) -> Result<(), DurableError> {
+        let word = encryption.map_or(NONE, TlsMode::as_str);
+        durable::replace_private(&self.0.join(MODE_FILE), format!("{word}\n").as_bytes())
     }
 
     /// Installs these certificates in the given mode for new connections. A console needs only the CAs.
-    pub(crate) fn assume(
+    pub(crate) fn install_into(
         &self,
         tls: &TlsContext,
-        encryption: Option<Encryption>,
+        encryption: Option<TlsMode>,
         is_console: bool,
     ) -> Result<(), TlsError> {
         match encryption {
@@ -182,28 +182,28 @@ impl Certificates {
 
     /// Renews the certificate whenever it is due, for the life of the process. Externally issued certificates are left
     /// alone.
-    pub(crate) async fn keep_new(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>, tls: TlsContext) {
+    pub(crate) async fn run_renewal(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>, tls: TlsContext) {
         if tls.member().is_none() || mdm.is_empty() {
             return;
         }
-        let (here, client) = (Self(dir), MdmClient::new(kind, mdm.clone(), &tls));
+        let (certificates, client) = (Self(dir), MdmClient::new(kind, mdm.clone(), &tls));
         // A separate client, whose connections present the certificate even to a local MDM.
         let showing = MdmClient::new(kind, mdm.clone(), &tls.presenting_certificate());
         let anonymous = MdmClient::new(kind, mdm, &tls.anonymous());
-        let (mut shown, mut was_out_of_date, mut next) = (here.shown(), false, Instant::now());
+        let (mut shown, mut was_out_of_date, mut next) = (certificates.read_chain(), false, Instant::now());
         loop {
             // A co-located process may share these files and have renewed the certificate.
-            let now = here.shown();
-            if now != shown && tls.reload(&here.0).is_ok() {
+            let now = certificates.read_chain();
+            if now != shown && tls.reload(&certificates.0).is_ok() {
                 shown = now;
             }
-            let is_out_of_date = here.is_out_of_date(wall_ms());
+            let is_out_of_date = certificates.is_out_of_date(wall_ms());
             if std::mem::replace(&mut was_out_of_date, is_out_of_date) == is_out_of_date && Instant::now() < next {
                 tokio::time::sleep_until(next.min(Instant::now() + TICK)).await;
                 continue;
             }
-            let wait = match here.due_in(wall_ms()) {
-                _ if is_out_of_date => match here.reissue(&anonymous).await {
+            let wait = match certificates.due_in(wall_ms()) {
+                _ if is_out_of_date => match certificates.reissue(&anonymous).await {
                     Ok(()) => {
                         tracing::info!("certificate reissued: the previous one was expired or not valid yet");
                         Duration::ZERO
@@ -213,18 +213,18 @@ impl Certificates {
                         if matches!(error, RenewError::Mdm(MdmError::Refused(_))) { RETRY } else { RETRY_REISSUE }
                     }
                 },
-                Duration::ZERO => match here.renew(&showing).await {
+                Duration::ZERO => match certificates.renew(&showing).await {
                     Ok(()) => {
                         tracing::info!("certificate renewed");
-                        LOOK_EVERY
+                        MAX_CHECK_INTERVAL
                     }
                     Err(error) => {
                         tracing::warn!(%error, "certificate renewal failed; retrying");
                         RETRY
                     }
                 },
-                wait => match here.follow(&client).await {
-                    Ok(()) => wait.min(LOOK_EVERY),
+                wait => match certificates.update_cas(&client).await {
+                    Ok(()) => wait.min(MAX_CHECK_INTERVAL),
                     Err(error) => {
                         tracing::warn!(%error, "cannot fetch the trusted CAs from the cluster; retrying");
                         RETRY
@@ -235,26 +235,26 @@ impl Certificates {
         }
     }
 
-    fn shown(&self) -> Option<Vec<u8>> {
+    fn read_chain(&self) -> Option<Vec<u8>> {
         text_file::read_pem(&self.0.join(SERVER_CERTIFICATE)).ok().map(|pem| pem.to_vec())
     }
 
-    fn leaf(&self) -> Option<Leaf> {
-        Leaf::from_pem(&self.shown()?)
+    fn leaf(&self) -> Option<LeafCertificate> {
+        LeafCertificate::from_pem(&self.read_chain()?)
     }
 
     /// Updates the trusted CAs from the cluster. A certificate from a new CA is requested later, once all peers trust
     /// it.
-    async fn follow(&self, client: &MdmClient) -> Result<(), RenewError> {
-        let asked = client.read(Patience::within(PATIENCE), |connection| async move {
+    async fn update_cas(&self, client: &MdmClient) -> Result<(), RenewError> {
+        let asked = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| async move {
             JoiningClient::new(connection).authorities(AuthoritiesRequest { stale: true }).await
         });
         let trusted: String = asked.await?.authorities.into_iter().map(|authority| authority.certificate).collect();
-        let path = self.0.join(AUTHORITY);
+        let path = self.0.join(CA_CERTIFICATE);
         if trusted.is_empty() || durable::read_if_exists(&path)?.as_deref() == Some(trusted.as_bytes()) {
             return Ok(());
         }
-        self.trust(&trusted, wall_ms())?;
+        self.save_cas(&trusted, wall_ms())?;
         client.tls().reload(&self.0)?;
         tracing::info!("trusted CAs updated from the cluster");
         Ok(())
@@ -262,26 +262,28 @@ impl Certificates {
 
     /// Saves the CAs and brings the renewal forward. The renewal time is written first: after a crash in between, the
     /// CAs still differ and the update is repeated.
-    fn trust(&self, authorities: &str, now_ms: u64) -> Result<(), DurableError> {
-        let wait = u64::try_from(self.due_in(now_ms).min(OTHERS_FOLLOW).as_millis()).unwrap_or_default();
+    fn save_cas(&self, authorities: &str, now_ms: u64) -> Result<(), DurableError> {
+        let wait = u64::try_from(self.due_in(now_ms).min(CA_PROPAGATION_TIME).as_millis()).unwrap_or_default();
         durable::replace_private(&self.0.join(DUE), now_ms.saturating_add(wait).to_string().as_bytes())?;
-        durable::replace_private(&self.0.join(AUTHORITY), authorities.as_bytes())
+        durable::replace_private(&self.0.join(CA_CERTIFICATE), authorities.as_bytes())
     }
 
     /// Returns the time until renewal; zero if unknown. [`DUE`] may have been written under a wrong clock, so it never
-    /// delays renewal beyond two thirds of the validity period, or beyond [`OTHERS_FOLLOW`] after a CA rotation.
+    /// delays renewal beyond two thirds of the validity period, or beyond [`CA_PROPAGATION_TIME`] after a CA rotation.
     fn due_in(&self, now_ms: u64) -> Duration {
         let text = std::fs::read_to_string(self.0.join(DUE)).unwrap_or_default();
-        let by_dates = |leaf: Leaf| due(leaf.not_before_ms, leaf.not_after_ms.saturating_sub(leaf.not_before_ms));
+        let by_dates = |leaf: LeafCertificate| {
+            renewal_time(leaf.not_before_ms, leaf.not_after_ms.saturating_sub(leaf.not_before_ms))
+        };
         let due_ms = text.trim().parse::<u64>().unwrap_or(0).min(self.leaf().map_or(u64::MAX, by_dates));
         let wait = Duration::from_millis(due_ms.saturating_sub(now_ms));
-        if wait > OTHERS_FOLLOW && self.predates_newest_ca() { Duration::ZERO } else { wait }
+        if wait > CA_PROPAGATION_TIME && self.predates_newest_ca() { Duration::ZERO } else { wait }
     }
 
     /// A chain contains the certificate of the CA that signed it, and the newest CA is the last of the trusted ones.
     fn predates_newest_ca(&self) -> bool {
         let read = |file| text_file::read(&self.0.join(file)).unwrap_or_default();
-        let trusted = read(AUTHORITY);
+        let trusted = read(CA_CERTIFICATE);
         trusted.rfind("-----BEGIN").is_some_and(|at| !read(SERVER_CERTIFICATE).contains(trusted[at..].trim()))
     }
 
@@ -290,39 +292,39 @@ impl Certificates {
         let text = text_file::read(&self.0.join(SERVER_KEY)).map_err(|error| wrong(error.to_string()))?;
         let key = KeyPair::from_pem(&text).map_err(|error| wrong(error.to_string()))?;
         let public_key = key.public_key_raw().to_vec();
-        let given = client.read(Patience::within(PATIENCE), |connection| {
+        let issued = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
             let request = RenewRequest { public_key: public_key.clone(), hosts: self.hosts() };
             async move { JoiningClient::new(connection).renew(request).await }
         });
-        self.install(client.tls(), &given.await?, wall_ms())
+        self.save_and_reload(client.tls(), &issued.await?, wall_ms())
     }
 
     async fn reissue(&self, client: &MdmClient) -> Result<(), RenewError> {
-        let certificate = String::from_utf8_lossy(&self.shown().unwrap_or_default()).into_owned();
+        let certificate = String::from_utf8_lossy(&self.read_chain().unwrap_or_default()).into_owned();
         let request = ReissueRequest { certificate, hosts: self.hosts() };
-        let given = client.read(Patience::within(PATIENCE), |connection| {
+        let issued = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
             let request = request.clone();
             async move { JoiningClient::new(connection).reissue(request).await }
         });
-        self.install(client.tls(), &given.await?, wall_ms())
+        self.save_and_reload(client.tls(), &issued.await?, wall_ms())
     }
 
     /// A certificate that is not valid by this host's clock never replaces one that is. It does replace another invalid
     /// one, because the wrong clock may be this host's.
-    fn install(&self, tls: &TlsContext, given: &pb::Certificates, now_ms: u64) -> Result<(), RenewError> {
-        let invalid = Leaf::from_pem(given.chain.as_bytes()).filter(|leaf| !leaf.is_valid_at(now_ms));
+    fn save_and_reload(&self, tls: &TlsContext, issued: &pb::Certificates, now_ms: u64) -> Result<(), RenewError> {
+        let invalid = LeafCertificate::from_pem(issued.chain.as_bytes()).filter(|leaf| !leaf.is_valid_at(now_ms));
         if invalid.is_none() || self.is_out_of_date(now_ms) {
-            self.keep(given)?;
+            self.save(issued)?;
             tls.reload(&self.0)?;
         }
-        invalid.map_or(Ok(()), |Leaf { not_before_ms, not_after_ms, .. }| {
+        invalid.map_or(Ok(()), |LeafCertificate { not_before_ms, not_after_ms, .. }| {
             Err(RenewError::ClocksDiffer { not_before_ms, not_after_ms, now_ms })
         })
     }
 }
 
 /// Returns the renewal time: two thirds into the validity period.
-const fn due(now_ms: u64, valid_ms: u64) -> u64 {
+const fn renewal_time(now_ms: u64, valid_ms: u64) -> u64 {
     now_ms.saturating_add(valid_ms / 3 * 2)
 }
 
@@ -338,96 +340,102 @@ mod tests {
         u64::try_from(date_time_ymd(year, 1, 1).unix_timestamp()).unwrap() * 1_000
     }
 
-    /// A certificate for the key in `here` that is valid from 1 January to 1 April of `year`, and is its own CA.
-    fn issued_in(here: &Certificates, year: i32) -> pb::Certificates {
+    /// A certificate for the key in `certificates` that is valid from 1 January to 1 April of `year`, and is its own CA.
+    fn issued_in(certificates: &Certificates, year: i32) -> pb::Certificates {
         let mut params = CertificateParams::default();
         let member = "pflex://00000000-0000-0000-0000-000000000007/sds/3";
         params.subject_alt_names.push(SanType::URI(member.try_into().unwrap()));
         (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year, 4, 1));
-        let chain = params.self_signed(&here.own_key().unwrap()).unwrap().pem();
+        let chain = params.self_signed(&certificates.load_or_create_key().unwrap()).unwrap().pem();
         pb::Certificates { authorities: chain.clone(), chain, valid_ms: 90 * DAY_MS }
     }
 
     #[test]
     fn a_renewal_time_from_a_clock_that_was_ahead_delays_no_renewal() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
-        let given = issued_in(&here, 2030);
-        here.write(&given).unwrap();
-        std::fs::write(here.dir().join(DUE), start_of(2040).to_string()).unwrap();
-        assert_eq!(here.due_in(now), Duration::from_millis(60 * DAY_MS));
+        let (certificates, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
+        let issued = issued_in(&certificates, 2030);
+        certificates.write(&issued).unwrap();
+        std::fs::write(certificates.dir().join(DUE), start_of(2040).to_string()).unwrap();
+        assert_eq!(certificates.due_in(now), Duration::from_millis(60 * DAY_MS));
         // A rotation that was noticed while the clock was 20 days ahead.
-        here.trust(&(given.authorities + &issued_in(&here, 2031).chain), now + 20 * DAY_MS).unwrap();
-        assert_eq!(here.due_in(now + 20 * DAY_MS), OTHERS_FOLLOW);
-        assert_eq!(here.due_in(now), Duration::ZERO);
+        certificates
+            .save_cas(&(issued.authorities + &issued_in(&certificates, 2031).chain), now + 20 * DAY_MS)
+            .unwrap();
+        assert_eq!(certificates.due_in(now + 20 * DAY_MS), CA_PROPAGATION_TIME);
+        assert_eq!(certificates.due_in(now), Duration::ZERO);
     }
 
     #[test]
     fn a_certificate_from_a_leader_with_a_wrong_clock_does_not_replace_a_valid_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
-        here.write(&issued_in(&here, 2030)).unwrap();
+        let (certificates, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
+        certificates.write(&issued_in(&certificates, 2030)).unwrap();
         for wrong_year in [2029, 2031] {
-            let error = here.install(&TlsContext::plaintext(), &issued_in(&here, wrong_year), now).unwrap_err();
+            let error = certificates
+                .save_and_reload(&TlsContext::plaintext(), &issued_in(&certificates, wrong_year), now)
+                .unwrap_err();
             assert!(error.to_string().contains("correct the clock"), "{error}");
-            assert!(!here.is_out_of_date(now));
+            assert!(!certificates.is_out_of_date(now));
         }
-        assert!(here.is_out_of_date(start_of(2031)));
-        here.install(&TlsContext::plaintext(), &issued_in(&here, 2031), start_of(2031)).unwrap();
-        assert!(!here.is_out_of_date(start_of(2031)));
+        assert!(certificates.is_out_of_date(start_of(2031)));
+        certificates
+            .save_and_reload(&TlsContext::plaintext(), &issued_in(&certificates, 2031), start_of(2031))
+            .unwrap();
+        assert!(!certificates.is_out_of_date(start_of(2031)));
     }
 
     #[test]
     fn a_certificate_is_due_at_two_thirds_of_its_life_and_one_of_unknown_age_at_once() {
         let dir = tempfile::tempdir().unwrap();
-        let here = Certificates::in_data_dir(dir.path());
-        assert_eq!(here.due_in(1), Duration::ZERO);
-        here.own_key().unwrap();
-        let given = pb::Certificates { chain: "c".into(), authorities: "a".into(), valid_ms: 90_000 };
+        let certificates = Certificates::in_data_dir(dir.path());
+        assert_eq!(certificates.due_in(1), Duration::ZERO);
+        certificates.load_or_create_key().unwrap();
+        let issued = pb::Certificates { chain: "c".into(), authorities: "a".into(), valid_ms: 90_000 };
         let before = wall_ms();
-        here.write(&given).unwrap();
-        let left = u64::try_from(here.due_in(before).as_millis()).unwrap();
+        certificates.write(&issued).unwrap();
+        let left = u64::try_from(certificates.due_in(before).as_millis()).unwrap();
         assert!((60_000..=60_000 + wall_ms() - before).contains(&left), "{left}");
-        assert_eq!(here.due_in(due(wall_ms(), 90_000)), Duration::ZERO);
+        assert_eq!(certificates.due_in(renewal_time(wall_ms(), 90_000)), Duration::ZERO);
     }
 
     #[test]
-    fn who_cannot_write_the_new_authorities_has_its_certificate_brought_forward_already() {
+    fn renewal_is_brought_forward_before_new_cas_are_written() {
         let dir = tempfile::tempdir().unwrap();
-        let here = Certificates::in_data_dir(dir.path());
-        here.own_key().unwrap();
+        let certificates = Certificates::in_data_dir(dir.path());
+        certificates.load_or_create_key().unwrap();
         let month = 30 * 86_400_000;
-        here.write(&pb::Certificates { chain: "c".into(), authorities: "a".into(), valid_ms: month }).unwrap();
-        std::fs::remove_file(here.dir().join(AUTHORITY)).unwrap();
+        certificates.write(&pb::Certificates { chain: "c".into(), authorities: "a".into(), valid_ms: month }).unwrap();
+        std::fs::remove_file(certificates.dir().join(CA_CERTIFICATE)).unwrap();
         // A directory blocks the write, simulating a crash at that point.
-        std::fs::create_dir(here.dir().join(AUTHORITY)).unwrap();
+        std::fs::create_dir(certificates.dir().join(CA_CERTIFICATE)).unwrap();
         let now = wall_ms();
-        here.trust("b", now).unwrap_err();
-        assert_eq!(here.due_in(now), OTHERS_FOLLOW);
+        certificates.save_cas("b", now).unwrap_err();
+        assert_eq!(certificates.due_in(now), CA_PROPAGATION_TIME);
     }
 
     #[test]
-    fn how_far_a_process_went_is_known_at_its_next_start() {
+    fn the_tls_mode_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let here = Certificates::in_data_dir(dir.path());
-        assert_eq!(here.taken(), Ok(None));
-        here.own_key().unwrap();
-        for stage in [Some(Encryption::Accept), Some(Encryption::Use), Some(Encryption::Require), None] {
-            here.take(stage).unwrap();
-            assert_eq!(here.taken(), Ok(stage));
+        let certificates = Certificates::in_data_dir(dir.path());
+        assert_eq!(certificates.load_mode(), Ok(None));
+        certificates.load_or_create_key().unwrap();
+        for stage in [Some(TlsMode::Accept), Some(TlsMode::Use), Some(TlsMode::Require), None] {
+            certificates.save_mode(stage).unwrap();
+            assert_eq!(certificates.load_mode(), Ok(stage));
         }
-        std::fs::write(here.dir().join(MODE), "often").unwrap();
-        assert!(here.taken().is_err_and(|why| why.contains("often") && why.contains(MODE)));
+        std::fs::write(certificates.dir().join(MODE_FILE), "often").unwrap();
+        assert!(certificates.load_mode().is_err_and(|why| why.contains("often") && why.contains(MODE_FILE)));
     }
 
     #[test]
-    fn a_key_is_made_once_and_is_its_owners_alone() {
+    fn a_key_is_created_once_with_private_permissions() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let here = Certificates::in_data_dir(dir.path());
-        let first = here.own_key().unwrap();
-        assert_eq!(here.own_key().unwrap().public_key_raw(), first.public_key_raw());
+        let certificates = Certificates::in_data_dir(dir.path());
+        let first = certificates.load_or_create_key().unwrap();
+        assert_eq!(certificates.load_or_create_key().unwrap().public_key_raw(), first.public_key_raw());
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        assert_eq!((mode(here.dir()), mode(&here.dir().join(SERVER_KEY))), (0o700, 0o600));
+        assert_eq!((mode(certificates.dir()), mode(&certificates.dir().join(SERVER_KEY))), (0o700, 0o600));
     }
 }

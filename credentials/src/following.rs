@@ -7,8 +7,8 @@ use std::{path::Path, time::Duration};
 
 use pflex_common::{
     durable::DurableError,
-    mdm::{MdmClient, MdmError, Patience},
-    net::{Endpoint, TlsContext, identity::Encryption},
+    mdm::{CallTimeouts, MdmClient, MdmError},
+    net::{Endpoint, TlsContext, identity::TlsMode},
     tls::TlsError,
 };
 use pflex_proto::{
@@ -16,13 +16,13 @@ use pflex_proto::{
     status::Reason,
 };
 
-use crate::{CertificateError, Certificates, Tls};
+use crate::{CertificateError, Certificates, TlsSettings};
 
 /// Retry interval when there is no leader or the MDMs are too old. Shorter than the leader's timeout for this process.
 const RETRY: Duration = Duration::from_secs(5);
 /// Retry interval when the cluster does not know this process: an operator must act, and each refusal logs an event.
-const UNKNOWN: Duration = Duration::from_secs(60);
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_UNKNOWN_PROCESS: Duration = Duration::from_secs(60);
+const MDM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Spawns the certificate renewal and TLS migration tasks for a process of a `kind` such as `sdc`. They end with the
 /// current runtime.
@@ -31,20 +31,20 @@ pub fn maintain(
     name: String,
     mdm: Vec<Endpoint>,
     data_dir: Option<&Path>,
-    tls: Option<&Tls>,
+    tls: Option<&TlsSettings>,
     context: &TlsContext,
 ) {
     if let Some(tls) = tls {
-        tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, mdm.clone(), context.clone()));
+        tokio::spawn(Certificates::run_renewal(tls.dir.clone(), kind, mdm.clone(), context.clone()));
     }
-    if let Some(following) = Following::new(kind, name, mdm, data_dir, tls, context) {
+    if let Some(following) = TlsMigration::new(kind, name, mdm, data_dir, tls, context) {
         tokio::spawn(following.run());
     }
 }
 
 /// Why a migration step failed.
 #[derive(Debug, thiserror::Error)]
-enum FollowError {
+enum MigrationError {
     #[error(transparent)]
     Mdm(#[from] MdmError),
     #[error("{0}")]
@@ -55,8 +55,8 @@ enum FollowError {
     Tls(#[from] TlsError),
 }
 
-impl FollowError {
-    fn is_a_refusal(&self) -> bool {
+impl MigrationError {
+    fn is_unauthorized(&self) -> bool {
         let Self::Mdm(error) = self else { return false };
         matches!(error.reason(), Some(Reason::NotLoggedIn | Reason::NotAllowed))
     }
@@ -64,7 +64,7 @@ impl FollowError {
 
 /// The TLS migration task of one process.
 #[derive(Debug)]
-struct Following {
+struct TlsMigration {
     kind: ComponentKind,
     name: String,
     mdm: Vec<Endpoint>,
@@ -74,14 +74,14 @@ struct Following {
     configured: bool,
 }
 
-impl Following {
+impl TlsMigration {
     /// Returns `None` without an MDM address or a data directory.
     fn new(
         kind: &str,
         name: String,
         mdm: Vec<Endpoint>,
         data_dir: Option<&Path>,
-        tls: Option<&Tls>,
+        tls: Option<&TlsSettings>,
         context: &TlsContext,
     ) -> Option<Self> {
         let certificates = Certificates::in_data_dir(data_dir?);
@@ -103,71 +103,71 @@ impl Following {
             let wait = match self.step(&client).await {
                 Ok(wait) => wait,
                 // The console has no credentials for this call, and each refusal logs an event, so stop.
-                Err(error) if error.is_a_refusal() && self.kind == ComponentKind::Mgmt => return,
+                Err(error) if error.is_unauthorized() && self.kind == ComponentKind::Mgmt => return,
                 Err(error) => {
                     tracing::debug!(%error, "cannot fetch or apply the cluster's TLS mode; retrying");
-                    if error.is_a_refusal() { UNKNOWN } else { RETRY }
+                    if error.is_unauthorized() { RETRY_UNKNOWN_PROCESS } else { RETRY }
                 }
             };
             if !renews && self.context.member().is_some() {
                 renews = true;
                 let dir = self.certificates.dir().to_owned();
-                tokio::spawn(Certificates::keep_new(dir, self.kind_word(), self.mdm.clone(), self.context.clone()));
+                tokio::spawn(Certificates::run_renewal(dir, self.kind_name(), self.mdm.clone(), self.context.clone()));
             }
             tokio::time::sleep(wait).await;
         }
     }
 
     /// Switches to the mode that the cluster requests, and returns the delay until the next poll.
-    async fn step(&self, client: &MdmClient) -> Result<Duration, FollowError> {
-        let now = self.context.encryption();
-        let mut reply = self.ask(client, now, Vec::new()).await?;
-        if now.is_none() && to(&reply).is_some() && !self.configured {
-            let key = self.certificates.own_key().map_err(FollowError::Key)?;
-            reply = self.ask(client, now, key.public_key_raw().to_vec()).await?;
+    async fn step(&self, client: &MdmClient) -> Result<Duration, MigrationError> {
+        let now = self.context.mode();
+        let mut reply = self.poll_mdm(client, now, Vec::new()).await?;
+        if now.is_none() && requested_mode(&reply).is_some() && !self.configured {
+            let key = self.certificates.load_or_create_key().map_err(MigrationError::Key)?;
+            reply = self.poll_mdm(client, now, key.public_key_raw().to_vec()).await?;
             match &reply.certificates {
-                Some(given) => self.certificates.keep(given)?,
+                Some(given) => self.certificates.save(given)?,
                 // The TLS migration was cancelled while this request was in flight.
                 None => return Ok(Duration::from_millis(reply.again_ms)),
             }
         }
-        let to = to(&reply);
+        let to = requested_mode(&reply);
         if to == now || self.configured {
             return Ok(Duration::from_millis(reply.again_ms));
         }
         // Persist the mode before reporting it, so that it survives a crash.
-        self.certificates.take(to)?;
-        if let Err(error) = self.certificates.assume(&self.context, to, self.kind == ComponentKind::Mgmt) {
+        self.certificates.save_mode(to)?;
+        if let Err(error) = self.certificates.install_into(&self.context, to, self.kind == ComponentKind::Mgmt) {
             // Roll back, or the next start would fail on the unusable certificates.
-            self.certificates.take(now)?;
+            self.certificates.save_mode(now)?;
             return Err(error.into());
         }
-        tracing::info!("{}", words(to));
+        tracing::info!("{}", describe_mode(to));
         // Report the new mode at once: the migration waits for every process.
         Ok(Duration::ZERO)
     }
 
-    async fn ask(
+    async fn poll_mdm(
         &self,
         client: &MdmClient,
-        now: Option<Encryption>,
+        now: Option<TlsMode>,
         public_key: Vec<u8>,
     ) -> Result<FollowReply, MdmError> {
         let request = FollowRequest {
             kind: self.kind.into(),
             name: self.name.clone(),
-            encryption: Encryption::to_message(now).into(),
+            encryption: TlsMode::to_message(now).into(),
             configured: self.configured,
             public_key,
         };
-        let asked = client.read(Patience::within(PATIENCE), |connection| {
+        let asked = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
             let request = request.clone();
             async move { JoiningClient::new(connection).follow(request).await }
         });
         asked.await
     }
 
-    const fn kind_word(&self) -> &'static str {
+    const fn kind_name(&self) -> &'static str {
         match self.kind {
             ComponentKind::Mdm => "mdm",
             ComponentKind::Sds => "sds",
@@ -177,15 +177,15 @@ impl Following {
     }
 }
 
-fn to(reply: &FollowReply) -> Option<Encryption> {
-    Encryption::from_message(reply.encryption())
+fn requested_mode(reply: &FollowReply) -> Option<TlsMode> {
+    TlsMode::from_message(reply.encryption())
 }
 
-const fn words(encryption: Option<Encryption>) -> &'static str {
+const fn describe_mode(encryption: Option<TlsMode>) -> &'static str {
     match encryption {
         None => "TLS migration undone: this process uses plaintext with other hosts again",
-        Some(Encryption::Accept) => "TLS migration: this process accepts TLS",
-        Some(Encryption::Use) => "TLS migration: this process uses TLS with other hosts",
-        Some(Encryption::Require) => "TLS migration: this process requires TLS from other hosts",
+        Some(TlsMode::Accept) => "TLS migration: this process accepts TLS",
+        Some(TlsMode::Use) => "TLS migration: this process uses TLS with other hosts",
+        Some(TlsMode::Require) => "TLS migration: this process requires TLS from other hosts",
     }
 }

@@ -1,6 +1,6 @@
 //! The TLS credentials of a process that belongs to a cluster, shared by the daemons and the client library.
 //!
-//! [`Tls`] is what the configuration says, [`Certificates`] are the files and their renewal, [`tls_context`]
+//! [`TlsSettings`] is what the configuration says, [`Certificates`] are the files and their renewal, [`tls_context`]
 //! loads them, and [`maintain`] keeps them up to date while the process runs.
 
 mod certificates;
@@ -9,4 +9,4 @@ mod tls;
 
 pub use certificates::{CertificateError, Certificates, DUE as RENEWAL_DUE};
 pub use following::maintain;
-pub use tls::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys, tls_context};
+pub use tls::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, TlsKeys, TlsSettings, tls_context};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use pflex_common::{
     net::{
         TlsContext,
-        identity::{DataPlane, Encryption},
+        identity::{DataPlaneMode, TlsMode},
     },
     tls::TlsError,
 };
@@ -35,26 +35,26 @@ pub struct TlsKeys {
 }
 
 impl TlsKeys {
-    /// Validates the keys. Without a [`Tls`] the process uses plaintext.
+    /// Validates the keys. Without a [`TlsSettings`] the process uses plaintext.
     ///
     /// # Errors
     /// What is wrong, with the name of the key.
-    pub fn resolve(self, data_dir: Option<&Path>) -> Result<(Option<Tls>, DataPlane), String> {
-        let mode = self.mode.map(|mode| mode.parse::<Encryption>()).transpose();
+    pub fn resolve(self, data_dir: Option<&Path>) -> Result<(Option<TlsSettings>, DataPlaneMode), String> {
+        let mode = self.mode.map(|mode| mode.parse::<TlsMode>()).transpose();
         let mode = mode.map_err(|error| format!("`{TLS_MODE}`: {error}"))?;
-        let plane = self.data_plane.map(|plane| plane.parse::<DataPlane>()).transpose();
+        let plane = self.data_plane.map(|plane| plane.parse::<DataPlaneMode>()).transpose();
         let plane = plane.map_err(|error| format!("`{DATA_PLANE}`: {error}"))?.unwrap_or_default();
         let tls = match (self.certificates, mode) {
             (None, Some(_)) => return Err(format!("`{TLS_MODE}` requires `{TLS_CERTIFICATES}`")),
-            (Some(dir), mode) => Some(Tls {
+            (Some(dir), mode) => Some(TlsSettings {
                 dir: dir.into(),
-                encryption: mode.unwrap_or(Encryption::Require),
+                encryption: mode.unwrap_or(TlsMode::Require),
                 configured: true,
                 trust_loopback: true,
             }),
-            (None, None) => data_dir.map_or(Ok(None), Tls::taken)?,
+            (None, None) => data_dir.map_or(Ok(None), TlsSettings::load_persisted)?,
         };
-        if matches!(plane, DataPlane::Tls | DataPlane::Integrity) && tls.is_none() {
+        if matches!(plane, DataPlaneMode::Tls | DataPlaneMode::Integrity) && tls.is_none() {
             return Err(format!("`{DATA_PLANE}` set to tls or integrity requires `{TLS_CERTIFICATES}`"));
         }
         let trust_loopback = self.trust_loopback.unwrap_or(true);
@@ -63,17 +63,17 @@ impl TlsKeys {
                 "`{TRUST_LOOPBACK}` cannot be false without `{TLS_CERTIFICATES}`: the cluster's processes could not authenticate"
             ));
         }
-        Ok((tls.map(|tls| Tls { trust_loopback, ..tls }), plane))
+        Ok((tls.map(|tls| TlsSettings { trust_loopback, ..tls }), plane))
     }
 }
 
 /// The resolved TLS settings of a process.
 #[derive(Debug)]
-pub struct Tls {
+pub struct TlsSettings {
     /// The certificate directory.
     pub dir: PathBuf,
     /// The TLS mode.
-    pub encryption: Encryption,
+    pub encryption: TlsMode,
     /// Whether the configuration names the certificates; otherwise they came from a TLS migration.
     pub configured: bool,
     /// [`TRUST_LOOPBACK`]. If false, certificates are needed inside the host too.
@@ -84,17 +84,25 @@ pub struct Tls {
 ///
 /// # Errors
 /// When a file is missing or invalid.
-pub fn tls_context(kind: &str, settings: Option<&Tls>, data_plane: DataPlane) -> Result<TlsContext, TlsError> {
+pub fn tls_context(
+    kind: &str,
+    settings: Option<&TlsSettings>,
+    data_plane: DataPlaneMode,
+) -> Result<TlsContext, TlsError> {
     let context = TlsContext::new(data_plane, settings.is_none_or(|tls| tls.trust_loopback));
     if let Some(tls) = settings {
-        Certificates::at(tls.dir.clone()).assume(&context, Some(tls.encryption), !tls.configured && kind == "mgmt")?;
+        Certificates::at(tls.dir.clone()).install_into(
+            &context,
+            Some(tls.encryption),
+            !tls.configured && kind == "mgmt",
+        )?;
     }
     Ok(context)
 }
 
-impl Tls {
+impl TlsSettings {
     /// Loads the settings persisted by a TLS migration (`pflex cluster secure`), if any.
-    fn taken(data_dir: &Path) -> Result<Option<Self>, String> {
+    fn load_persisted(data_dir: &Path) -> Result<Option<Self>, String> {
         let certificates = Certificates::in_data_dir(data_dir);
         let tls = |encryption| Self {
             dir: certificates.dir().to_owned(),
@@ -102,6 +110,6 @@ impl Tls {
             configured: false,
             trust_loopback: true,
         };
-        Ok(certificates.taken()?.map(tls))
+        Ok(certificates.load_mode()?.map(tls))
     }
 }

@@ -15,8 +15,8 @@ use std::{
 
 use clap::Parser;
 use pflex_jepsen::{
-    partitions::{CHECKS, Check},
-    run::{Config, Faults, HISTORY, judge, run},
+    partitions::{SCENARIOS, Scenario},
+    run::{Config, Faults, HISTORY, check_history_file, run},
     snapshots::Method,
 };
 
@@ -71,13 +71,13 @@ struct Args {
 }
 
 fn check_names() -> Vec<&'static str> {
-    CHECKS.iter().map(|check| check.name).chain(["all"]).collect()
+    SCENARIOS.iter().map(|check| check.name).chain(["all"]).collect()
 }
 
 /// Returns the faults that the command line selects.
 fn faults(args: &Args) -> Faults {
     let time = Duration::from_secs(args.seconds);
-    let named = |name: &String| Check::named(name).map_or(CHECKS.to_vec(), |check| vec![check]);
+    let named = |name: &String| Scenario::named(name).map_or(SCENARIOS.to_vec(), |check| vec![check]);
     match args {
         Args { check, .. } if !check.is_empty() => Faults::Checks {
             checks: check.iter().flat_map(named).collect(),
@@ -91,7 +91,7 @@ fn faults(args: &Args) -> Faults {
 fn main() -> ExitCode {
     let args = Args::parse();
     let outcome = match (&args.judge, &args.pflex, &args.dir) {
-        (Some(history), ..) => judge(history),
+        (Some(history), ..) => check_history_file(history),
         (None, Some(pflex), Some(dir)) => {
             if dir.join(HISTORY).exists() {
                 eprintln!("error: {} already contains a run; give another --dir", dir.display());
@@ -106,12 +106,12 @@ fn main() -> ExitCode {
                 sdcs: args.sdcs,
                 clients: args.clients,
                 blocks: args.blocks,
-                most_think_time: Duration::from_millis(args.think_ms),
+                max_think_time: Duration::from_millis(args.think_ms),
                 faults: faults(&args),
                 hosts: args.hosts || !args.check.is_empty(),
                 // Partition scenarios test availability, so one final read suffices. After random faults, read every
                 // replica.
-                look_at_each_copy: args.check.is_empty(),
+                verify_each_replica: args.check.is_empty(),
                 snapshots: args.snapshots.then_some(Method::Group),
             };
             let stop = stop_on_signal();
@@ -122,7 +122,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(verdict) => {
             println!("{verdict}");
-            if verdict.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            if verdict.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(error) => {
             eprintln!("error: {error}");

@@ -9,12 +9,12 @@ use std::{
 
 use crate::{
     checker::{self, HistoryError, Report},
-    cluster::{Cluster, ClusterError, Process, Role, Shape},
+    cluster::{Cluster, ClusterError, ClusterSpec, Process, Role},
     history::{ProcessId, Recorder},
     nbd::NbdClient,
     nemesis::{Nemesis, Round, Schedule},
-    partitions::{Check, Outcome, Scene},
-    snapshots::{Method, SnapshotWorkload, Tally},
+    partitions::{Outcome, Scenario, ScenarioContext},
+    snapshots::{Method, SnapshotReport, SnapshotWorkload},
     workload::{Load, Workload, read_all},
 };
 
@@ -23,14 +23,14 @@ pub const HISTORY: &str = "history.jsonl";
 pub(crate) const VOLUME: &str = "jepsen";
 const SDS: u32 = 3;
 /// The clients' IO timeout. Longer than the SDC's IO deadline (120 s), so that its error reply arrives first.
-const PATIENCE: Duration = Duration::from_secs(150);
+const IO_TIMEOUT: Duration = Duration::from_secs(150);
 /// The process id for the final reads; no workload client uses it.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
 /// Timeout for opening the export, which may appear shortly after the cluster is healthy.
-const OPENING: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the cluster to detect a killed server; far longer than detection should take.
-const NOTICING: Duration = Duration::from_secs(60);
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a run could not be carried out.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ pub enum Faults {
     /// Named network partition scenarios, one after the other. Requires separate hosts.
     Checks {
         /// The scenarios to run.
-        checks: Vec<Check>,
+        checks: Vec<Scenario>,
         /// The maximum IO latency in scenarios that expect IO to continue.
         stall_limit: Duration,
     },
@@ -82,39 +82,39 @@ pub struct Config {
     /// The number of blocks that the clients contend for.
     pub blocks: u64,
     /// A client's maximum think time between two operations.
-    pub most_think_time: Duration,
+    pub max_think_time: Duration,
     /// The faults to inject.
     pub faults: Faults,
     /// At the end, read all blocks with each server down in turn, which verifies both replicas of every block.
-    pub look_at_each_copy: bool,
+    pub verify_each_replica: bool,
     /// If set, also run the snapshot workload with this method.
     pub snapshots: Option<Method>,
 }
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Verdict {
+pub struct RunReport {
     /// The report of the consistency checkers.
     pub report: Report,
     /// Product failures that the history does not show, such as crashes or a cluster that does not recover.
-    pub trouble: Vec<String>,
+    pub failures: Vec<String>,
     /// The number of fault rounds and scenarios that ran.
     pub rounds: usize,
     /// The results of the partition scenarios that ran.
     pub checks: Vec<Outcome>,
     /// The results of the snapshot workload, if it ran.
-    pub snapshots: Tally,
+    pub snapshots: SnapshotReport,
 }
 
-impl Verdict {
+impl RunReport {
     /// Whether the run passed.
-    pub fn is_good(&self) -> bool {
-        let checks = self.checks.iter().all(|outcome| outcome.trouble.is_empty());
-        self.report.findings.is_empty() && self.trouble.is_empty() && self.snapshots.violations.is_empty() && checks
+    pub fn passed(&self) -> bool {
+        let checks = self.checks.iter().all(|outcome| outcome.failures.is_empty());
+        self.report.findings.is_empty() && self.failures.is_empty() && self.snapshots.violations.is_empty() && checks
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for RunReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = &self.report;
         for outcome in &self.checks {
@@ -126,13 +126,13 @@ impl fmt::Display for Verdict {
         for violation in &self.snapshots.violations {
             writeln!(f, "VIOLATION snapshots: {violation}")?;
         }
-        if self.snapshots.judged > 0 {
-            writeln!(f, "{} group snapshots were consistent", self.snapshots.judged)?;
+        if self.snapshots.verified > 0 {
+            writeln!(f, "{} group snapshots were consistent", self.snapshots.verified)?;
         }
-        for trouble in &self.trouble {
-            writeln!(f, "TROUBLE {trouble}")?;
+        for failures in &self.failures {
+            writeln!(f, "TROUBLE {failures}")?;
         }
-        let word = if self.is_good() { "linearizable" } else { "FAILED" };
+        let word = if self.passed() { "linearizable" } else { "FAILED" };
         write!(
             f,
             "{word}: {} operations ({} reads, {} writes, {} writes unknown, {} failed), {} rounds of faults, longest {} ms",
@@ -151,12 +151,12 @@ impl fmt::Display for Verdict {
 /// run early.
 ///
 /// # Errors
-/// If the run could not be carried out. Violations are reported in the [`Verdict`] instead.
-pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError> {
+/// If the run could not be carried out. Violations are reported in the [`RunReport`] instead.
+pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<RunReport, RunError> {
     let dir = std::path::absolute(&config.dir)?;
     std::fs::create_dir_all(&dir)?;
     let recorder = Arc::new(Recorder::create(&dir.join(HISTORY))?);
-    let shape = Shape {
+    let shape = ClusterSpec {
         pflex: std::path::absolute(&config.pflex)?,
         dir: dir.join("cluster"),
         mdm: 3,
@@ -166,8 +166,8 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError
         hosts: config.hosts,
     };
     let mut cluster = Cluster::start(shape)?;
-    let outcome = hurt_and_judge(config, &mut cluster, &recorder, stop);
-    if !outcome.as_ref().is_ok_and(Verdict::is_good) {
+    let outcome = inject_and_check(config, &mut cluster, &recorder, stop);
+    if !outcome.as_ref().is_ok_and(RunReport::passed) {
         cluster.keep();
     }
     // Flush the history to disk, whatever the outcome.
@@ -175,12 +175,12 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError
     outcome
 }
 
-fn hurt_and_judge(
+fn inject_and_check(
     config: &Config,
     cluster: &mut Cluster,
     recorder: &Arc<Recorder>,
     stop: &dyn Fn() -> bool,
-) -> Result<Verdict, RunError> {
+) -> Result<RunReport, RunError> {
     let mut load = Load {
         // Filled in below: creating the volume needs the size that `load` computes.
         servers: Vec::new(),
@@ -188,8 +188,8 @@ fn hurt_and_judge(
         clients: config.clients,
         blocks: config.blocks,
         seed: config.seed,
-        patience: PATIENCE,
-        most_think_time: config.most_think_time,
+        timeout: IO_TIMEOUT,
+        max_think_time: config.max_think_time,
     };
     load.servers = cluster.create_volume(VOLUME, load.volume_bytes())?;
     recorder.fault(format!("seed {}", config.seed));
@@ -218,39 +218,39 @@ fn hurt_and_judge(
     let hurt = hurt.and_then(|()| {
         let Faults::Checks { checks, stall_limit } = &config.faults else { return Ok(()) };
         for check in checks.iter().take_while(|_| !stop()) {
-            eprintln!("{}: {}", check.name, check.promise);
-            let outcome = Scene::play(*check, &mut nemesis, recorder, &load, stop, *stall_limit)?;
+            eprintln!("{}: {}", check.name, check.description);
+            let outcome = ScenarioContext::run(*check, &mut nemesis, recorder, &load, stop, *stall_limit)?;
             outcomes.push(outcome);
             count += 1;
         }
         Ok(())
     });
     // Continue after a failure too: the history up to that point is still worth checking.
-    let mended = hurt.and_then(|()| nemesis.mend());
-    let mut trouble = nemesis.into_trouble();
+    let mended = hurt.and_then(|()| nemesis.heal());
+    let mut failures = nemesis.into_failures();
     let snapshots = snapshots.map(SnapshotWorkload::stop).unwrap_or_default();
     if let Err(error) = mended {
-        trouble.push(format!("the cluster did not recover: {error}"));
+        failures.push(format!("the cluster did not recover: {error}"));
         // Kill the cluster, or blocked clients would wait for their timeout only to end with an unknown outcome.
         cluster.kill_all()?;
         workload.stop();
     } else {
         workload.stop();
-        last_look(&load, cluster, recorder, &mut trouble, "all servers up");
-        if config.look_at_each_copy && !stop() {
-            look_at_each_copy(&load, cluster, recorder, &mut trouble)?;
+        final_reads(&load, cluster, recorder, &mut failures, "all servers up");
+        if config.verify_each_replica && !stop() {
+            verify_each_replica(&load, cluster, recorder, &mut failures)?;
         }
     }
-    trouble.extend(cluster.panics());
-    Ok(Verdict { report: checker::check(&recorder.events()?)?, trouble, rounds: count, checks: outcomes, snapshots })
+    failures.extend(cluster.panics());
+    Ok(RunReport { report: checker::check(&recorder.events()?)?, failures, rounds: count, checks: outcomes, snapshots })
 }
 
 /// Kills each server in turn and reads every block, so that each replica gets read.
-fn look_at_each_copy(
+fn verify_each_replica(
     load: &Load,
     cluster: &mut Cluster,
     recorder: &Recorder,
-    trouble: &mut Vec<String>,
+    failures: &mut Vec<String>,
 ) -> Result<(), RunError> {
     for index in 0..SDS {
         let victim = Process { role: Role::Sds, index };
@@ -258,11 +258,14 @@ fn look_at_each_copy(
         cluster.kill(victim)?;
         // Wait until the failure is detected. Until then the cluster reports healthy, even after the restart, and the
         // next server would be killed before this one has recovered.
-        let noticed = until(NOTICING, || cluster.health().is_err());
+        let noticed = until(DETECTION_TIMEOUT, || cluster.health().is_err());
         if !noticed {
-            trouble.push(format!("{victim} was killed, and {} s later the cluster is healthy", NOTICING.as_secs()));
+            failures.push(format!(
+                "{victim} was killed, and {} s later the cluster is healthy",
+                DETECTION_TIMEOUT.as_secs()
+            ));
         }
-        last_look(load, cluster, recorder, trouble, &format!("{victim} down"));
+        final_reads(load, cluster, recorder, failures, &format!("{victim} down"));
         recorder.fault("up");
         cluster.up()?;
         recorder.fault("healthy");
@@ -270,32 +273,32 @@ fn look_at_each_copy(
     Ok(())
 }
 
-fn last_look(load: &Load, cluster: &Cluster, recorder: &Recorder, trouble: &mut Vec<String>, when: &str) {
+fn final_reads(load: &Load, cluster: &Cluster, recorder: &Recorder, failures: &mut Vec<String>, when: &str) {
     recorder.fault(format!("final reads, {when}"));
     for (nth, server) in (1..).zip(&load.servers) {
-        let open = || NbdClient::open(server.clone(), &load.export, load.patience).is_ok();
-        let outcome = until(OPENING, open).then(|| read_all(load, server, LAST_READER, recorder));
+        let open = || NbdClient::open(server.clone(), &load.export, load.timeout).is_ok();
+        let outcome = until(OPEN_TIMEOUT, open).then(|| read_all(load, server, LAST_READER, recorder));
         let why = match outcome {
             Some(Ok(())) => continue,
             Some(Err(error)) => error.to_string(),
             None => "the export does not open".to_owned(),
         };
         let health = cluster.health().map_or_else(|error| error.to_string(), |()| "healthy".to_owned());
-        trouble.push(format!("{when}: not all blocks can be read at sdc{nth}: {why}; the cluster says: {health}"));
+        failures.push(format!("{when}: not all blocks can be read at sdc{nth}: {why}; the cluster says: {health}"));
     }
 }
 
-/// Polls `is_so` until it returns true. Returns false if `limit` passes first.
-fn until(limit: Duration, mut is_so: impl FnMut() -> bool) -> bool {
+/// Polls `condition` until it returns true. Returns false if `limit` passes first.
+fn until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     loop {
-        if is_so() {
+        if condition() {
             return true;
         }
         if started.elapsed() > limit {
             return false;
         }
-        std::thread::sleep(LOOK_PERIOD);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -303,7 +306,7 @@ fn until(limit: Duration, mut is_so: impl FnMut() -> bool) -> bool {
 ///
 /// # Errors
 /// If the history cannot be read or is malformed.
-pub fn judge(history: &Path) -> Result<Verdict, RunError> {
+pub fn check_history_file(history: &Path) -> Result<RunReport, RunError> {
     let report = checker::check(&crate::history::load(history)?)?;
-    Ok(Verdict { report, trouble: Vec::new(), rounds: 0, checks: Vec::new(), snapshots: Tally::default() })
+    Ok(RunReport { report, failures: Vec::new(), rounds: 0, checks: Vec::new(), snapshots: SnapshotReport::default() })
 }

@@ -16,13 +16,13 @@ use pflex_jepsen::{
 };
 
 /// The number of the write or read at which the bug triggers: late enough that all blocks have been written.
-const LIE_AT: u64 = 300;
+const BUG_AT: u64 = 300;
 /// The workload runs until this many writes have been served.
 const WRITES: u64 = 600;
 const BLOCKS: u64 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Lie {
+enum Bug {
     None,
     /// Acknowledges a write and drops it.
     Lost,
@@ -37,7 +37,7 @@ enum Lie {
 }
 
 struct Disk {
-    lie: Lie,
+    bug: Bug,
     data: Vec<u8>,
     /// Each block's content before its last write.
     before: Vec<u8>,
@@ -50,29 +50,29 @@ struct Disk {
 impl Disk {
     fn read(&mut self, at: usize) -> Vec<u8> {
         self.reads += 1;
-        let stale = self.lie == Lie::Stale && self.reads == LIE_AT;
+        let stale = self.bug == Bug::Stale && self.reads == BUG_AT;
         let from = if stale { &self.before } else { &self.data };
         from[at..at + BLOCK_BYTES].to_vec()
     }
 
     fn write(&mut self, at: usize, data: &[u8]) {
         self.writes += 1;
-        if self.writes == LIE_AT + 100
+        if self.writes == BUG_AT + 100
             && let Some((at, data)) = self.again.take()
         {
             self.data[at..at + BLOCK_BYTES].copy_from_slice(&data);
         }
-        let now = self.writes == LIE_AT;
-        let (at, length) = match self.lie {
-            Lie::Lost if now => return,
-            Lie::Torn if now => (at, BLOCK_BYTES / 2),
+        let now = self.writes == BUG_AT;
+        let (at, length) = match self.bug {
+            Bug::Lost if now => return,
+            Bug::Torn if now => (at, BLOCK_BYTES / 2),
             // The workload's blocks come in adjacent pairs; write to the other block of the pair.
-            Lie::Misplaced if now => (at ^ BLOCK_BYTES, BLOCK_BYTES),
-            Lie::Twice if now => {
+            Bug::Misplaced if now => (at ^ BLOCK_BYTES, BLOCK_BYTES),
+            Bug::Twice if now => {
                 self.again = Some((at, data.to_vec()));
                 (at, BLOCK_BYTES)
             }
-            Lie::None | Lie::Lost | Lie::Stale | Lie::Torn | Lie::Misplaced | Lie::Twice => (at, BLOCK_BYTES),
+            Bug::None | Bug::Lost | Bug::Stale | Bug::Torn | Bug::Misplaced | Bug::Twice => (at, BLOCK_BYTES),
         };
         let whole = at..at + BLOCK_BYTES;
         self.before[whole.clone()].copy_from_slice(&self.data[whole]);
@@ -129,7 +129,7 @@ fn take_data(stream: &mut TcpStream) -> Result<Vec<u8>> {
 }
 
 /// Runs the workload against a server with this bug, and returns the checkers' findings.
-fn findings(lie: Lie) -> Vec<Finding> {
+fn findings(bug: Bug) -> Vec<Finding> {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let recorder = Arc::new(Recorder::create(&dir.path().join("history.jsonl")).expect("a file"));
     let mut load = Load {
@@ -138,15 +138,15 @@ fn findings(lie: Lie) -> Vec<Finding> {
         clients: 3,
         blocks: BLOCKS,
         seed: 1,
-        patience: Duration::from_secs(60),
-        most_think_time: Duration::ZERO,
+        timeout: Duration::from_secs(60),
+        max_think_time: Duration::ZERO,
     };
     let size = load.volume_bytes() as usize;
-    let disk = Disk { lie, data: vec![0; size], before: vec![0; size], reads: 0, writes: 0, again: None };
+    let disk = Disk { bug, data: vec![0; size], before: vec![0; size], reads: 0, writes: 0, again: None };
     let disk = Arc::new(Mutex::new(disk));
     load.servers = vec![serve(Arc::clone(&disk)).into()];
     let workload = Workload::start(&load, &recorder);
-    while disk.lock().expect("no panic").writes < WRITES || disk.lock().expect("no panic").reads < LIE_AT {
+    while disk.lock().expect("no panic").writes < WRITES || disk.lock().expect("no panic").reads < BUG_AT {
         thread::yield_now();
     }
     workload.stop();
@@ -157,39 +157,42 @@ fn findings(lie: Lie) -> Vec<Finding> {
 }
 
 #[test]
-fn an_honest_server_is_not_accused() {
-    assert_eq!(findings(Lie::None), []);
+fn a_correct_server_has_no_findings() {
+    assert_eq!(findings(Bug::None), []);
 }
 
 /// Asserts that the bug is detected in at least one of 60 runs. A single run detects it only if a client reads the
 /// block before it is overwritten, which is likely with so few blocks.
-fn is_caught(lie: Lie, how: impl Fn(&Finding) -> bool) {
-    let caught = (0..60).any(|_| findings(lie).iter().any(&how));
-    assert!(caught, "{lie:?} passed unnoticed 60 times");
+fn assert_caught(bug: Bug, how: impl Fn(&Finding) -> bool) {
+    let caught = (0..60).any(|_| findings(bug).iter().any(&how));
+    assert!(caught, "{bug:?} passed unnoticed 60 times");
 }
 
 #[test]
 fn a_lost_write_is_caught() {
-    is_caught(Lie::Lost, |finding| matches!(finding, Finding::NotLinearizable { .. }));
-    is_caught(Lie::Lost, |finding| matches!(finding, Finding::Stale { .. }));
+    assert_caught(Bug::Lost, |finding| matches!(finding, Finding::NotLinearizable { .. }));
+    assert_caught(Bug::Lost, |finding| matches!(finding, Finding::Stale { .. }));
 }
 
 #[test]
 fn a_stale_read_is_caught() {
-    is_caught(Lie::Stale, |finding| matches!(finding, Finding::Stale { .. }));
+    assert_caught(Bug::Stale, |finding| matches!(finding, Finding::Stale { .. }));
 }
 
 #[test]
 fn a_torn_write_is_caught() {
-    is_caught(Lie::Torn, |finding| matches!(finding, Finding::Broken { what, .. } if what.starts_with("torn")));
+    assert_caught(Bug::Torn, |finding| matches!(finding, Finding::Broken { what, .. } if what.starts_with("torn")));
 }
 
 #[test]
 fn a_misplaced_write_is_caught() {
-    is_caught(Lie::Misplaced, |finding| matches!(finding, Finding::Broken { what, .. } if what.contains("of block")));
+    assert_caught(
+        Bug::Misplaced,
+        |finding| matches!(finding, Finding::Broken { what, .. } if what.contains("of block")),
+    );
 }
 
 #[test]
 fn a_write_executed_twice_is_caught() {
-    is_caught(Lie::Twice, |finding| matches!(finding, Finding::Stale { .. }));
+    assert_caught(Bug::Twice, |finding| matches!(finding, Finding::Stale { .. }));
 }

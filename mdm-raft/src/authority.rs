@@ -1,11 +1,11 @@
 //! The cluster's certificate authority (CA). Pure except for random keys and serial numbers: the time is an argument.
 //!
-//! A certificate identifies its holder by a URI ([`Member`]). Its host names are only for programs that do not
+//! A certificate identifies its holder by a URI ([`ProcessIdentity`]). Its host names are only for programs that do not
 //! understand that URI, such as browsers and metrics scrapers.
 
 use std::net::IpAddr;
 
-use pflex_common::certificate::{Leaf, Member};
+use pflex_common::certificate::{LeafCertificate, ProcessIdentity};
 use pflex_proto::ids::ClusterId;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -21,9 +21,9 @@ use rustls::{
 use time::{Duration, OffsetDateTime};
 
 /// The validity period of a process's certificate.
-pub const CERTIFICATE_LIFE: Duration = Duration::days(90);
+pub const CERTIFICATE_VALIDITY: Duration = Duration::days(90);
 /// Certificates are backdated by this much, so that they are valid at once despite clock skew.
-const CLOCKS_DIFFER: Duration = Duration::days(1);
+const CLOCK_SKEW_MARGIN: Duration = Duration::days(1);
 /// The maximum number of DNS names and IP addresses per certificate, which is sent in every handshake.
 const MAX_HOSTS: usize = 16;
 
@@ -36,7 +36,7 @@ pub struct PublicKey([u8; POINT_BYTES]);
 
 impl PublicKey {
     /// Parses an uncompressed point. Returns `None` if the length or the prefix is wrong.
-    pub fn of(bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let point: [u8; POINT_BYTES] = bytes.try_into().ok()?;
         (point[0] == 4).then_some(Self(point))
     }
@@ -57,9 +57,9 @@ pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
     /// This CA's cross-signed certificate from its predecessor; empty if there is none.
-    between: String,
+    cross_certificate: String,
     /// The self-signed and cross-signed certificates of all earlier CAs.
-    older: String,
+    earlier_certificates: String,
 }
 
 impl Signer {
@@ -67,10 +67,15 @@ impl Signer {
     ///
     /// # Errors
     /// If the system random number generator fails.
-    pub fn found(cluster: ClusterId, generation: u32) -> Result<Self, Error> {
+    pub fn self_signed(cluster: ClusterId, generation: u32) -> Result<Self, Error> {
         let (key, params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, params(cluster, generation));
         let certificate = params.self_signed(&key)?.pem();
-        Ok(Self { issuer: Issuer::new(params, key), certificate, between: String::new(), older: String::new() })
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            certificate,
+            cross_certificate: String::new(),
+            earlier_certificates: String::new(),
+        })
     }
 
     /// Creates a CA cross-signed by this one, so that peers that trust this CA accept it at once.
@@ -78,25 +83,34 @@ impl Signer {
     /// # Errors
     /// If the system random number generator fails.
     pub fn successor(&self, cluster: ClusterId, generation: u32) -> Result<Self, Error> {
-        let next = Self::found(cluster, generation)?;
+        let next = Self::self_signed(cluster, generation)?;
         let mut params = params(cluster, generation);
         params.use_authority_key_identifier_extension = true;
         let vouched = params.signed_by(next.issuer.key(), &self.issuer)?.pem();
-        Ok(Self { between: vouched, older: [&*self.certificate, &self.between, &self.older].concat(), ..next })
+        Ok(Self {
+            cross_certificate: vouched,
+            earlier_certificates: [&*self.certificate, &self.cross_certificate, &self.earlier_certificates].concat(),
+            ..next
+        })
     }
 
     /// Loads a CA from its key, its self-signed and cross-signed certificates, and the certificates of all earlier CAs.
     ///
     /// # Errors
     /// If the key cannot be parsed.
-    pub fn of(
+    pub fn load(
         cluster: ClusterId,
         generation: u32,
         [certificate, between, older]: [&str; 3],
         key: &[u8],
     ) -> Result<Self, Error> {
         let issuer = Issuer::new(params(cluster, generation), KeyPair::try_from(key)?);
-        Ok(Self { issuer, certificate: certificate.to_owned(), between: between.to_owned(), older: older.to_owned() })
+        Ok(Self {
+            issuer,
+            certificate: certificate.to_owned(),
+            cross_certificate: between.to_owned(),
+            earlier_certificates: older.to_owned(),
+        })
     }
 
     /// Returns the CA's self-signed certificate as PEM.
@@ -105,8 +119,8 @@ impl Signer {
     }
 
     /// Returns the CA's cross-signed certificate from its predecessor as PEM, or an empty string.
-    pub fn between(&self) -> &str {
-        &self.between
+    pub fn cross_certificate(&self) -> &str {
+        &self.cross_certificate
     }
 
     /// Returns the CA's private key as PKCS #8. It may be stored only in the replicated state (I7).
@@ -123,13 +137,13 @@ impl Signer {
     pub fn sign(
         &self,
         key: &PublicKey,
-        member: Member,
+        member: ProcessIdentity,
         hosts: &[String],
         now: OffsetDateTime,
     ) -> Result<String, Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, format!("pflex {} {}", member.part, member.id));
+        params.distinguished_name.push(DnType::CommonName, format!("pflex {} {}", member.role, member.id));
         params.subject_alt_names = alternative_names(hosts);
         params.subject_alt_names.push(SanType::URI(Ia5String::try_from(member.to_string())?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -137,18 +151,21 @@ impl Signer {
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(serial_number());
         // A certificate that begins before 1970 cannot be verified at any time, and so could not be reissued.
-        params.not_before = (now - CLOCKS_DIFFER).max(OffsetDateTime::UNIX_EPOCH);
-        params.not_after = now + CERTIFICATE_LIFE;
-        Ok(params.signed_by(key, &self.issuer)?.pem() + &self.certificate + &self.between + &self.older)
+        params.not_before = (now - CLOCK_SKEW_MARGIN).max(OffsetDateTime::UNIX_EPOCH);
+        params.not_after = now + CERTIFICATE_VALIDITY;
+        Ok(params.signed_by(key, &self.issuer)?.pem()
+            + &self.certificate
+            + &self.cross_certificate
+            + &self.earlier_certificates)
     }
 }
 
-/// Returns the contents of a certificate if one of `authorities` signed it, whether or not it is valid now. Both are PEM.
-pub fn verify_ignoring_time(certificate: &str, authorities: &str) -> Option<Leaf> {
-    let leaf = Leaf::from_pem(certificate.as_bytes())?;
+/// Returns the contents of a certificate if one of `cas` signed it, whether or not it is valid now. Both are PEM.
+pub fn verify_ignoring_time(certificate: &str, cas: &str) -> Option<LeafCertificate> {
+    let leaf = LeafCertificate::from_pem(certificate.as_bytes())?;
     let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten());
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(cas.as_bytes()).flatten());
     let then = UnixTime::since_unix_epoch(std::time::Duration::from_millis(leaf.not_before_ms));
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
     let parsed = ParsedCertificate::try_from(&der).ok()?;
@@ -196,17 +213,17 @@ fn params(cluster: ClusterId, generation: u32) -> CertificateParams {
 
 #[cfg(test)]
 mod tests {
-    use pflex_common::certificate::Part;
+    use pflex_common::certificate::ProcessRole;
     use uuid::Uuid;
 
     use super::*;
 
     const NOW: i64 = 1_800_000_000;
 
-    fn verified(chain: &str, authority: &str, days_later: u64) -> Result<(), rustls::Error> {
+    fn verified(chain: &str, ca: &str, days_later: u64) -> Result<(), rustls::Error> {
         let read = |pem: &str| CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap();
         let mut roots = RootCertStore::empty();
-        roots.add(read(authority).remove(0)).unwrap();
+        roots.add(read(ca).remove(0)).unwrap();
         let chain = read(chain);
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(NOW as u64 + days_later * 86_400));
         let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
@@ -215,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_was_kept_signs_as_the_new_one_did_and_another_does_not() {
+    fn a_reloaded_ca_signs_like_the_original_and_another_ca_does_not() {
         let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
-        let new = Signer::found(cluster, 1).unwrap();
-        let kept = Signer::of(cluster, 1, [new.certificate(), "", ""], &new.key()).unwrap();
-        let other = Signer::found(cluster, 1).unwrap();
-        let key = PublicKey::of(KeyPair::generate().unwrap().public_key_raw()).unwrap();
-        let member = Member { cluster, part: Part::Sds, id: 3 };
+        let new = Signer::self_signed(cluster, 1).unwrap();
+        let kept = Signer::load(cluster, 1, [new.certificate(), "", ""], &new.key()).unwrap();
+        let other = Signer::self_signed(cluster, 1).unwrap();
+        let key = PublicKey::from_bytes(KeyPair::generate().unwrap().public_key_raw()).unwrap();
+        let member = ProcessIdentity { cluster, role: ProcessRole::Sds, id: 3 };
         for signer in [&new, &kept] {
             let chain = signer.sign(&key, member, &["10.0.0.1".to_owned()], now).unwrap();
             verified(&chain, new.certificate(), 0).unwrap();
@@ -230,42 +247,43 @@ mod tests {
                 verified(&chain, new.certificate(), 89).is_ok() && verified(&chain, new.certificate(), 91).is_err()
             );
             let first = CertificateDer::from_pem_slice(chain.as_bytes()).unwrap();
-            assert_eq!(Member::of(&first), Some(member));
+            assert_eq!(ProcessIdentity::from_certificate(&first), Some(member));
         }
     }
 
     #[test]
-    fn who_trusts_an_authority_believes_those_after_it_and_they_do_not_speak_for_it() {
+    fn trust_in_a_ca_extends_to_its_successors_but_not_the_reverse() {
         let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
-        let first = Signer::found(cluster, 1).unwrap();
+        let first = Signer::self_signed(cluster, 1).unwrap();
         let second = first.successor(cluster, 2).unwrap();
         let third = second.successor(cluster, 3).unwrap();
-        let key = PublicKey::of(KeyPair::generate().unwrap().public_key_raw()).unwrap();
-        let member = Member { cluster, part: Part::Mdm, id: 1 };
+        let key = PublicKey::from_bytes(KeyPair::generate().unwrap().public_key_raw()).unwrap();
+        let member = ProcessIdentity { cluster, role: ProcessRole::Mdm, id: 1 };
         let chain = |signer: &Signer| signer.sign(&key, member, &[], now).unwrap();
         for trusted in [&first, &second, &third] {
             verified(&chain(&third), trusted.certificate(), 0).unwrap();
         }
         assert!(verified(&chain(&first), third.certificate(), 0).is_err());
-        let stranger = Signer::found(cluster, 1).unwrap();
-        assert!(verified(&chain(&third), stranger.certificate(), 0).is_err());
+        let other_ca = Signer::self_signed(cluster, 1).unwrap();
+        assert!(verified(&chain(&third), other_ca.certificate(), 0).is_err());
     }
 
     fn signed(signer: &Signer, key: &PublicKey, hosts: &[&str], at_seconds: i64) -> String {
-        let member = Member { cluster: ClusterId(Uuid::from_u128(7)), part: Part::Sds, id: 3 };
+        let member = ProcessIdentity { cluster: ClusterId(Uuid::from_u128(7)), role: ProcessRole::Sds, id: 3 };
         let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
         signer.sign(key, member, &hosts, OffsetDateTime::from_unix_timestamp(at_seconds).unwrap()).unwrap()
     }
 
     fn signer_and_key() -> (Signer, PublicKey) {
-        let key = PublicKey::of(KeyPair::generate().unwrap().public_key_raw()).unwrap();
-        (Signer::found(ClusterId(Uuid::from_u128(7)), 1).unwrap(), key)
+        let key = PublicKey::from_bytes(KeyPair::generate().unwrap().public_key_raw()).unwrap();
+        (Signer::self_signed(ClusterId(Uuid::from_u128(7)), 1).unwrap(), key)
     }
 
     #[test]
     fn a_certificate_carries_each_valid_host_once() {
         let (signer, key) = signer_and_key();
-        let hosts = |given: &[&str]| Leaf::from_pem(signed(&signer, &key, given, NOW).as_bytes()).unwrap().hosts;
+        let hosts =
+            |given: &[&str]| LeafCertificate::from_pem(signed(&signer, &key, given, NOW).as_bytes()).unwrap().hosts;
         let given = ["Node1.test.", "node1.test", "10.0.0.1", "[fd00::1]", "0.0.0.0", "*.test", "a b", ""];
         assert_eq!(hosts(&given), ["node1.test", "10.0.0.1", "fd00::1"]);
         let many: Vec<String> = (0..100).map(|n| format!("node{n}")).collect();
@@ -302,10 +320,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_point_is_a_key() {
-        assert!(PublicKey::of(&[4; 65]).is_some());
+    fn only_a_p256_point_parses_as_a_public_key() {
+        assert!(PublicKey::from_bytes(&[4; 65]).is_some());
         for bad in [&[4; 64][..], &[2; 65], &[]] {
-            assert!(PublicKey::of(bad).is_none());
+            assert!(PublicKey::from_bytes(bad).is_none());
         }
     }
 }

@@ -9,7 +9,7 @@ use pflex_proto::pb::{ClusterStatus, ComponentKind};
 use crate::{
     api::Api,
     raft::RaftGroup,
-    state::{DeviceFacts, State},
+    state::{DeviceReports, State},
 };
 
 pflex_common::instruments! {
@@ -100,16 +100,16 @@ pub(crate) fn publish(api: Api) -> Observer {
     // Export the token counters from the start, at zero.
     ["volume", "operation"].into_iter().for_each(|scope| tokens(scope, 0, 0));
     observe(move |readings| {
-        let leads = api.group().leads().is_some();
-        raft(readings, api.group(), leads);
-        if leads {
-            cluster(readings, &api.known_status());
-            readings.put(&STALLS, [], whole(api.reports().stalls().len()));
-            let (all, failing) = (api.look(|state| state.all_policies().len()), api.failing_schedules().len());
-            readings.put(&SCHEDULES, [&"ok"], whole(all.saturating_sub(failing)));
-            readings.put(&SCHEDULES, [&"failing"], whole(failing));
+        let is_leader = api.group().leader_term().is_some();
+        raft(readings, api.group(), is_leader);
+        if is_leader {
+            cluster(readings, &api.local_status());
+            readings.put(&STALLS, [], to_gauge_value(api.reports().stalls().len()));
+            let (all, failing) = (api.read_local(|state| state.all_policies().len()), api.failing_schedules().len());
+            readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
+            readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
             let facts = api.device_facts();
-            api.look(|state| rows(readings, state, &facts));
+            api.read_local(|state| rows(readings, state, &facts));
         }
     })
 }
@@ -120,29 +120,29 @@ pub(crate) fn tokens(scope: &'static str, issued: usize, refused: usize) {
     TOKENS_REFUSED.shared([&scope]).add(refused as u64);
 }
 
-fn raft(readings: &mut Readings<'_>, group: &RaftGroup, leads: bool) {
+fn raft(readings: &mut Readings<'_>, group: &RaftGroup, is_leader: bool) {
     let (status, syncs) = (group.status(), group.sync_count());
     let last = status.last_log.unwrap_or(0);
     readings.put(&TERM, [], status.term as f64);
-    readings.put(&LEADING, [], i64::from(leads));
+    readings.put(&LEADING, [], i64::from(is_leader));
     readings.put(&LEADER_CHANGES, [], group.leader().get().leaderships);
-    readings.put(&SILENCE, [], group.silence().as_secs_f64());
+    readings.put(&SILENCE, [], group.since_quorum_contact().as_secs_f64());
     readings.put(&LOG_LAST, [], last as f64);
     readings.put(&LOG_APPLIED, [], status.applied.map_or(0, |applied| applied.index) as f64);
     readings.put(&LOG_WRITTEN, [], syncs.writes);
     readings.put(&LOG_SYNCED, [], syncs.syncs);
-    let took = group.step_times();
+    let took = group.stage_latencies();
     readings.put(&LOG_SYNC_DURATION, [], took.sync.snapshot());
     readings.put(&COMMIT_DURATION, [], took.commit.snapshot());
     readings.put(&APPLY_DURATION, [], took.apply.snapshot());
-    if !leads {
+    if !is_leader {
         return;
     }
     for (member, matched) in status.matched.iter().filter(|(member, _)| **member != status.id) {
         let lag = last.saturating_sub(matched.map_or(0, |matched| matched.index));
         readings.put(&MEMBER_LAG, [member], lag as f64);
     }
-    for (member, silence) in group.silence_of_others() {
+    for (member, silence) in group.since_peer_contact() {
         if let Some(silence) = silence {
             readings.put(&MEMBER_SILENCE, [&member], silence.as_secs_f64());
         }
@@ -160,16 +160,16 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
     for (kind, kind_word) in KINDS {
         for (state, state_word) in STATES {
             let those = status.components.iter().filter(|one| one.kind() == kind && one.status == state);
-            readings.put(&COMPONENTS, [&kind_word, &state_word], whole(those.count()));
+            readings.put(&COMPONENTS, [&kind_word, &state_word], to_gauge_value(those.count()));
         }
     }
-    readings.put(&JOBS, [&"running"], whole(status.rebuilds_running));
-    readings.put(&JOBS, [&"waiting"], whole(status.rebuilds_waiting));
-    readings.put(&JOBS_LEFT, [], whole(status.rebuild_groups_left));
+    readings.put(&JOBS, [&"running"], to_gauge_value(status.rebuilds_running));
+    readings.put(&JOBS, [&"waiting"], to_gauge_value(status.rebuilds_waiting));
+    readings.put(&JOBS_LEFT, [], to_gauge_value(status.rebuild_groups_left));
 }
 
 /// Exports the device, volume and per-pool metrics from the replicated state.
-fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceFacts) {
+fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceReports) {
     let [mut well, mut slow, mut out] = [0_i64; 3];
     for device in state.all_devices() {
         match (device.alive, &device.slow) {
@@ -181,7 +181,7 @@ fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceFacts) {
     readings.put(&DEVICES, [&"in_service"], well);
     readings.put(&DEVICES, [&"slow"], slow);
     readings.put(&DEVICES, [&"out_of_service"], out);
-    readings.put(&VOLUMES, [], whole(state.all_volumes().len()));
+    readings.put(&VOLUMES, [], to_gauge_value(state.all_volumes().len()));
     for pool in state.all_pools() {
         let usage = state.usage_of(pool);
         readings.put(&POOL_GROUPS, [&pool.name, &"active"], i64::from(usage.active));
@@ -189,18 +189,18 @@ fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceFacts) {
         readings.put(&POOL_GROUPS, [&pool.name, &"unavailable"], i64::from(usage.unavailable));
         readings.put(&POOL_GROUPS, [&pool.name, &"unassigned"], i64::from(usage.unassigned));
         let space = state.pool_space(pool, facts);
-        readings.put(&POOL_LIMIT, [&pool.name], whole(space.capacity.get()));
+        readings.put(&POOL_LIMIT, [&pool.name], to_gauge_value(space.capacity.get()));
         if space.is_measured {
-            readings.put(&POOL_USAGE, [&pool.name], whole(space.used.get()));
+            readings.put(&POOL_USAGE, [&pool.name], to_gauge_value(space.used.get()));
         }
         if let Some(left) = space.left {
-            readings.put(&POOL_AVAILABLE, [&pool.name], whole(left.writable.get()));
+            readings.put(&POOL_AVAILABLE, [&pool.name], to_gauge_value(left.writable.get()));
             readings.put(&POOL_FULLNESS, [&pool.name], f64::from(left.percent) / 100.0);
         }
-        readings.put(&POOL_PROVISIONED, [&pool.name], whole(usage.provisioned.get()));
+        readings.put(&POOL_PROVISIONED, [&pool.name], to_gauge_value(usage.provisioned.get()));
     }
 }
 
-fn whole(value: impl TryInto<i64>) -> i64 {
+fn to_gauge_value(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }

@@ -10,7 +10,7 @@ use ureq::{Agent, http::Response};
 use crate::http;
 
 /// Maximum response size; enough for the whole alert history.
-const MOST_ANSWER_BYTES: u64 = 64 << 20;
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
 /// Why a call to the console failed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum CallError {
     },
     /// The server at this address is not a pflex console.
     #[error("the server at {0} is not a pflex console")]
-    NoConsole(String),
+    NotAConsole(String),
 }
 
 /// An HTTP client for one console. Each call carries a bearer token.
@@ -65,14 +65,14 @@ impl ConsoleClient {
     /// # Errors
     /// [`CallError::Address`] if the address is invalid, or is plain HTTP to another host, which would expose the
     /// token.
-    pub fn new(address: &str, cluster_ca: &[u8], patience: Duration) -> Result<Self, CallError> {
+    pub fn new(address: &str, cluster_ca: &[u8], timeout: Duration) -> Result<Self, CallError> {
         let url = http::parse_address(address).map_err(CallError::Address)?;
         if url.scheme_str() == Some("http") && !http::is_local(&url) {
             let why = "is on another host, so http:// would send your token unencrypted; use https://";
             return Err(CallError::Address(format!("the console at {address} {why}")));
         }
-        let trusted = [http::authorities_in(cluster_ca), http::authorities()].concat();
-        let agent = http::agent(patience, http::proxy_to(&url), &trusted);
+        let trusted = [http::parse_cas(cluster_ca), http::system_cas()].concat();
+        let agent = http::agent(timeout, http::proxy_to(&url), &trusted);
         Ok(Self { agent, url: address.trim_end_matches('/').to_owned() })
     }
 
@@ -81,8 +81,8 @@ impl ConsoleClient {
     /// # Errors
     /// See [`CallError`].
     pub async fn get(&self, token: &Bearer, path: &str) -> Result<Value, CallError> {
-        let request = self.agent.get(self.address(path)).header("authorization", format!("Bearer {token}"));
-        self.answer(spawn_blocking(move || read(request.call()?)).await)
+        let request = self.agent.get(self.url_for(path)).header("authorization", format!("Bearer {token}"));
+        self.parse_response(spawn_blocking(move || read_response(request.call()?)).await)
     }
 
     /// Sends a POST request with `values` as its JSON body.
@@ -90,16 +90,16 @@ impl ConsoleClient {
     /// # Errors
     /// See [`CallError`].
     pub async fn post(&self, token: &Bearer, path: &str, values: &Value) -> Result<Value, CallError> {
-        let request = self.agent.post(self.address(path)).header("authorization", format!("Bearer {token}"));
+        let request = self.agent.post(self.url_for(path)).header("authorization", format!("Bearer {token}"));
         let (request, values) = (request.content_type("application/json"), values.to_string());
-        self.answer(spawn_blocking(move || read(request.send(values)?)).await)
+        self.parse_response(spawn_blocking(move || read_response(request.send(values)?)).await)
     }
 
-    fn address(&self, path: &str) -> String {
+    fn url_for(&self, path: &str) -> String {
         format!("{}/api/v1/{path}", self.url)
     }
 
-    fn answer(&self, answered: Result<Answer, tokio::task::JoinError>) -> Result<Value, CallError> {
+    fn parse_response(&self, answered: Result<RawResponse, tokio::task::JoinError>) -> Result<Value, CallError> {
         let at = || self.url.clone();
         let (status, text) =
             answered.expect("the request task does not panic and is not cancelled").map_err(|error| match error {
@@ -109,11 +109,11 @@ impl ConsoleClient {
                     None => CallError::Unreachable { at: at(), source: Box::new(source) },
                 },
             })?;
-        let value: Value = serde_json::from_str(&text).map_err(|_| CallError::NoConsole(at()))?;
+        let value: Value = serde_json::from_str(&text).map_err(|_| CallError::NotAConsole(at()))?;
         match (status, value["error"].as_str()) {
             (200, _) => Ok(value),
             (status, Some(why)) => Err(CallError::Refused { status, why: why.to_owned() }),
-            (_, None) => Err(CallError::NoConsole(at())),
+            (_, None) => Err(CallError::NotAConsole(at())),
         }
     }
 }
@@ -128,10 +128,10 @@ fn certificate_error(error: &ureq::Error) -> Option<rustls::CertificateError> {
 }
 
 /// Status and body.
-type Answer = Result<(u16, String), ureq::Error>;
+type RawResponse = Result<(u16, String), ureq::Error>;
 
-fn read(mut response: Response<ureq::Body>) -> Answer {
-    let text = response.body_mut().with_config().limit(MOST_ANSWER_BYTES).read_to_string()?;
+fn read_response(mut response: Response<ureq::Body>) -> RawResponse {
+    let text = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_string()?;
     Ok((response.status().as_u16(), text))
 }
 

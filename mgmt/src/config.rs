@@ -49,7 +49,7 @@ const fn default_idle_s() -> u64 {
 }
 
 /// Allowed idle timeouts. A shorter one would expire while a user reads a page.
-const IDLE_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3_600;
+const IDLE_TIMEOUT_RANGE_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3_600;
 
 /// The validated configuration.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub struct MgmtConfig {
     pub(crate) data_dir: PathBuf,
     pub(crate) listen: Endpoint,
     pub(crate) tls_proxy: Option<IpAddr>,
-    pub(crate) idle: Duration,
+    pub(crate) idle_timeout: Duration,
     pub(crate) key_file: Option<PathBuf>,
     pub(crate) powerflex_version: String,
 }
@@ -74,8 +74,8 @@ pub enum ConfigError {
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
     /// The idle timeout is out of range.
-    #[error("`idle_timeout_s` is {0}; give {least} to {most} seconds", least = IDLE_S.start(), most = IDLE_S.end())]
-    Idle(u64),
+    #[error("`idle_timeout_s` is {0}; give {least} to {most} seconds", least = IDLE_TIMEOUT_RANGE_S.start(), most = IDLE_TIMEOUT_RANGE_S.end())]
+    IdleTimeout(u64),
     /// The proxy is not a specific IP address.
     #[error("`tls_proxy` is {}; give the IP address from which the proxy connects, like 127.0.0.1", quoted(.0))]
     TlsProxy(String),
@@ -96,8 +96,8 @@ impl ConfigFile {
         if !is_legal_name(&self.name) {
             return Err(ConfigError::Name(self.name));
         }
-        if !IDLE_S.contains(&self.idle_timeout_s) {
-            return Err(ConfigError::Idle(self.idle_timeout_s));
+        if !IDLE_TIMEOUT_RANGE_S.contains(&self.idle_timeout_s) {
+            return Err(ConfigError::IdleTimeout(self.idle_timeout_s));
         }
         let address = |text: String| match text.parse::<IpAddr>() {
             Ok(address) if !address.is_unspecified() => Ok(address.to_canonical()),
@@ -114,7 +114,7 @@ impl ConfigFile {
             data_dir: self.data_dir,
             listen: self.listen,
             tls_proxy,
-            idle: Duration::from_secs(self.idle_timeout_s),
+            idle_timeout: Duration::from_secs(self.idle_timeout_s),
             key_file: self.key_file,
             powerflex_version,
         })
@@ -143,7 +143,7 @@ mod tests {
         assert!(file().validate().is_ok());
         assert!(matches!(ConfigFile { mdm: vec![], ..file() }.validate(), Err(ConfigError::NoMdm)));
         assert!(matches!(ConfigFile { name: "a b".into(), ..file() }.validate(), Err(ConfigError::Name(_))));
-        assert!(matches!(ConfigFile { idle_timeout_s: 0, ..file() }.validate(), Err(ConfigError::Idle(0))));
+        assert!(matches!(ConfigFile { idle_timeout_s: 0, ..file() }.validate(), Err(ConfigError::IdleTimeout(0))));
         let reports =
             |version: &str| ConfigFile { powerflex_version: Some(version.into()), ..file() }.validate().is_ok();
         assert_eq!(["4.5", "5.0", "3.6.1", ""].map(reports), [true, false, false, false]);

@@ -15,15 +15,15 @@ use pflex_proto::bearer::ParseBearerError;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::{
-    alert::Ledger,
-    cluster::{Caller, CertificateReader, MOST_UNTOLD, Monitor, READING_PATIENCE},
+    alert::AlertTracker,
+    cluster::{Caller, CertificateReader, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT},
     config::MgmtConfig,
     gateway::Gateway,
     https::{self, HttpsError},
     login::Sessions,
     notify::Notifier,
     store::{Store, StoreError},
-    web::{App, Connections, MOST_FOLLOWERS, Neighbour, health, router},
+    web::{App, Connections, MAX_STREAMS, TcpPeer, health, router},
 };
 
 /// Why the console does not run.
@@ -74,12 +74,16 @@ pub fn run(
 }
 
 async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) -> Result<(), MgmtError> {
-    telemetry::describe(telemetry::INSTANCE, &config.name);
+    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let listener = net::listen("console", &config.listen).await?;
     let store = Store::open(&config.data_dir)?;
     let tls = https::config(&config.data_dir.join("https"), &config.listen)?;
-    let mdm =
-        MdmClient::with_memory(config.name.clone(), config.mdm.clone(), config.data_dir.join("mdms"), &cluster_tls);
+    let mdm = MdmClient::with_members_file(
+        config.name.clone(),
+        config.mdm.clone(),
+        config.data_dir.join("mdms"),
+        &cluster_tls,
+    );
     if let Some(path) = config.key_file {
         let read = text_file::read_secret(&path).map_err(|source| MgmtError::Key { path: path.clone(), source })?;
         let key = read.parse().map_err(|source| MgmtError::NoKey { path, source })?;
@@ -87,35 +91,35 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     }
     let (open, next_id) = store.open_alerts().await?;
     pflex_common::startup::announce_listening();
-    let (told, untold) = mpsc::channel(MOST_UNTOLD);
-    let monitor = Monitor::new(store.clone(), Ledger::new(open, next_id), told);
+    let (told, notification_queue) = mpsc::channel(MAX_QUEUED_NOTIFICATIONS);
+    let monitor = Monitor::new(store.clone(), AlertTracker::new(open, next_id), told);
     let notifier = Notifier::new(store.clone(), &config.name);
     let certificates = CertificateReader::new(&config.name, &config.listen, &cluster_tls);
-    let sessions = Sessions::open(store.clone(), config.name, config.mdm, config.idle, &cluster_tls).await?;
-    let followers = Arc::new(Semaphore::new(MOST_FOLLOWERS));
+    let sessions = Sessions::open(store.clone(), config.name, config.mdm, config.idle_timeout, &cluster_tls).await?;
+    let live_streams = Arc::new(Semaphore::new(MAX_STREAMS));
 
-    let caller = Caller::console(mdm.clone()).within(READING_PATIENCE);
+    let caller = Caller::for_console(mdm.clone()).with_deadline(POLL_CALL_TIMEOUT);
     let reading = tokio::spawn(monitor.clone().run(mdm.clone(), caller, certificates, shutdown.clone()));
-    let telling = tokio::spawn(notifier.clone().run(untold));
+    let telling = tokio::spawn(notifier.clone().run(notification_queue));
     if config.listen.is_wildcard() || !config.listen.is_local() {
         tracing::warn!(
             "the console listens on {}: connect with https://, because http:// sends passwords unencrypted",
             config.listen
         );
     }
-    tracing::info!("the console is at http://{}/", config.listen.on_this_host());
+    tracing::info!("the console is at http://{}/", config.listen.wildcard_to_loopback());
     let cookie = format!("pflex_{}", config.listen.port());
     let telemetry = Pages::new({
         let (monitor, store) = (monitor.clone(), store.clone());
-        move || health(&monitor.view(), store.is_well())
+        move || health(&monitor.view(), store.is_healthy())
     });
     let tls_proxy = config.tls_proxy;
     let gateway = Gateway::new(config.powerflex_version);
-    let app = App { gateway, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, followers };
-    let pages = router(Arc::new(app)).into_make_service_with_connect_info::<Neighbour>();
+    let app = App { gateway, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, live_streams };
+    let pages = router(Arc::new(app)).into_make_service_with_connect_info::<TcpPeer>();
     // No graceful shutdown: open event streams would block it, and dropping them loses nothing.
     let served = tokio::select! {
-        served = axum::serve(Connections::of(listener, tls, &cluster_tls)?, pages).into_future() => served,
+        served = axum::serve(Connections::new(listener, tls, &cluster_tls)?, pages).into_future() => served,
         () = shutdown.cancelled() => Ok(()),
     };
     reading.abort();

@@ -10,12 +10,12 @@ use ureq::{
 };
 
 /// The system CA bundles of Debian, Red Hat and Alpine.
-const AUTHORITIES: [&str; 3] =
+const CA_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// Builds an agent whose timeout covers the whole response. No HTTP status is an error. Choose `proxy` with
 /// [`proxy_to`].
-pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>, trusted: &[Authority]) -> Agent {
+pub(crate) fn agent(timeout: Duration, proxy: Option<Proxy>, trusted: &[CaCertificate]) -> Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder()
         .provider(TlsProvider::Rustls)
@@ -23,7 +23,7 @@ pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>, trusted: &[Authori
         .unversioned_rustls_crypto_provider(provider)
         .build();
     // A redirect could send the request to a host that was never configured.
-    let config = Agent::config_builder().tls_config(tls).timeout_global(Some(patience)).max_redirects(0);
+    let config = Agent::config_builder().tls_config(tls).timeout_global(Some(timeout)).max_redirects(0);
     config.http_status_as_error(false).proxy(proxy).build().into()
 }
 
@@ -48,18 +48,18 @@ pub(crate) fn parse_address(url: &str) -> Result<Uri, String> {
 }
 
 /// A trusted CA certificate.
-pub(crate) type Authority = Certificate<'static>;
+pub(crate) type CaCertificate = Certificate<'static>;
 
 /// Loads this host's trusted CAs, including private ones. Without a CA bundle the list is empty and only plain HTTP
 /// works.
-pub(crate) fn authorities() -> Vec<Authority> {
+pub(crate) fn system_cas() -> Vec<CaCertificate> {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let pem = named.into_iter().chain(AUTHORITIES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
-    authorities_in(&pem.unwrap_or_default())
+    let pem = named.into_iter().chain(CA_BUNDLES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
+    parse_cas(&pem.unwrap_or_default())
 }
 
 /// The usable CA certificates of a PEM file.
-pub(crate) fn authorities_in(pem: &[u8]) -> Vec<Authority> {
+pub(crate) fn parse_cas(pem: &[u8]) -> Vec<CaCertificate> {
     let items = parse_pem(pem);
     let known = items.filter_map(|item| if let Ok(PemItem::Certificate(one)) = item { Some(one) } else { None });
     // Skip unusable certificates, so that one does not invalidate the bundle.
@@ -74,7 +74,7 @@ mod tests {
 
     /// Runs itself again: a process takes its proxy from the environment that it was started with.
     #[test]
-    fn what_is_sent_to_this_host_passes_no_proxy() {
+    fn local_urls_bypass_the_proxy() {
         const PROXY: &str = "http://127.0.0.1:1";
         if env::var("HTTP_PROXY").is_ok_and(|proxy| proxy == PROXY) {
             let passes = |url: &str| proxy_to(&url.parse().unwrap()).is_some();

@@ -8,7 +8,7 @@ use pflex_common::{
     durable::{self, DurableError},
     host,
     net::{Endpoint, Https},
-    tls::{self, Clients, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
+    tls::{self, ClientCertificates, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
@@ -22,7 +22,7 @@ const GENERATED_SUBJECT: &str = "CN=rcgen self signed cert";
 pub enum HttpsError {
     /// Generating the self-signed certificate failed.
     #[error("cannot generate a certificate for HTTPS")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
     /// Storing the generated certificate or key failed.
     #[error(transparent)]
     Store(#[from] DurableError),
@@ -34,7 +34,7 @@ pub enum HttpsError {
 /// TLS from the files in `dir`, which are made if there is no certificate.
 pub(crate) fn config(dir: &Path, listen: &Endpoint) -> Result<Https, HttpsError> {
     if !dir.join(SERVER_CERTIFICATE).exists() {
-        let (own, listen) = (host::name(), listen.on_this_host());
+        let (own, listen) = (host::name(), listen.wildcard_to_loopback());
         let names = LOOPBACK_NAMES.into_iter().chain([own.as_str(), listen.host().trim_matches(['[', ']'])]);
         let names = names.filter(|name| name.is_ascii() && !name.is_empty()).map(str::to_owned);
         let made = rcgen::generate_simple_self_signed(names.collect::<Vec<_>>())?;
@@ -44,7 +44,7 @@ pub(crate) fn config(dir: &Path, listen: &Endpoint) -> Result<Https, HttpsError>
         durable::replace(&dir.join(SERVER_CERTIFICATE), made.cert.pem().as_bytes())?;
     }
     let prefer_cluster_certificate = tls::certified_key(dir)?.cert.first().is_some_and(|leaf| is_generated(leaf));
-    Ok(Https { config: tls::server(dir, Clients::Anyone)?, prefer_cluster_certificate })
+    Ok(Https { config: tls::server(dir, ClientCertificates::NotRequested)?, prefer_cluster_certificate })
 }
 
 /// Whether a console generated this certificate. Its content decides, because earlier releases left no other mark.
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_generated_certificate_gives_way_to_the_clusters() {
+    fn the_cluster_certificate_replaces_only_a_generated_one() {
         let dir = tempfile::tempdir().unwrap();
         let gives_way = || config(dir.path(), &Endpoint::new("0.0.0.0", 5000)).unwrap().prefer_cluster_certificate;
         assert!(gives_way());

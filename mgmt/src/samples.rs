@@ -71,19 +71,19 @@ pub(crate) struct Tier {
     /// Interval between samples.
     pub(crate) span_s: u64,
     /// Retention time.
-    pub(crate) kept_s: u64,
+    pub(crate) retention_s: u64,
 }
 
 /// From fine to coarse; each is made of the one before. About 10,000 points of each metric in all.
 pub(crate) const TIERS: [Tier; 3] = [
-    Tier { span_s: 10, kept_s: 6 * 3_600 },
-    Tier { span_s: 60, kept_s: 3 * 86_400 },
-    Tier { span_s: 3_600, kept_s: 400 * 86_400 },
+    Tier { span_s: 10, retention_s: 6 * 3_600 },
+    Tier { span_s: 60, retention_s: 3 * 86_400 },
+    Tier { span_s: 3_600, retention_s: 400 * 86_400 },
 ];
 
 /// The finest tier that still has what was `range_s` ago.
 pub(crate) fn tier_for(range_s: u64) -> Tier {
-    TIERS.into_iter().find(|tier| tier.kept_s >= range_s).unwrap_or(TIERS[TIERS.len() - 1])
+    TIERS.into_iter().find(|tier| tier.retention_s >= range_s).unwrap_or(TIERS[TIERS.len() - 1])
 }
 
 /// One metric at one time.
@@ -92,29 +92,29 @@ pub(crate) struct Point {
     /// Seconds since 1970; the beginning of its span.
     pub(crate) at_s: u64,
     pub(crate) mean: f64,
-    pub(crate) most: f64,
+    pub(crate) peak: f64,
 }
 
 /// Downsamples to one point per non-empty span. `points` are of one metric, oldest first.
-pub(crate) fn thin_out(points: &[Point], span_s: u64) -> Vec<Point> {
+pub(crate) fn downsample(points: &[Point], span_s: u64) -> Vec<Point> {
     let spans = points.chunk_by(|a, b| a.at_s / span_s == b.at_s / span_s);
     let one = |span: &[Point]| Point {
         at_s: span[0].at_s / span_s * span_s,
         mean: span.iter().map(|point| point.mean).sum::<f64>() / span.len() as f64,
-        most: span.iter().map(|point| point.most).fold(f64::MIN, f64::max),
+        peak: span.iter().map(|point| point.peak).fold(f64::MIN, f64::max),
     };
     spans.map(one).collect()
 }
 
 /// Minimum history needed for a forecast.
-const LEAST_TREND_S: u64 = 3_600;
+const MIN_TREND_S: u64 = 3_600;
 
 /// Seconds until `capacity` is used, if use goes on as between the first and the last point; none if it does not grow.
-pub(crate) fn full_in_s(used: &[Point], capacity: f64) -> Option<u64> {
+pub(crate) fn seconds_until_full(used: &[Point], capacity: f64) -> Option<u64> {
     let (first, last) = (used.first()?, used.last()?);
     let passed_s = last.at_s.saturating_sub(first.at_s);
     let per_second = (last.mean - first.mean) / passed_s.max(1) as f64;
-    let worth_saying = passed_s >= LEAST_TREND_S && per_second > 0.0 && capacity > last.mean;
+    let worth_saying = passed_s >= MIN_TREND_S && per_second > 0.0 && capacity > last.mean;
     worth_saying.then(|| ((capacity - last.mean) / per_second) as u64)
 }
 
@@ -123,35 +123,35 @@ mod tests {
     use super::*;
 
     fn points(values: &[(u64, f64)]) -> Vec<Point> {
-        values.iter().map(|(at_s, value)| Point { at_s: *at_s, mean: *value, most: *value }).collect()
+        values.iter().map(|(at_s, value)| Point { at_s: *at_s, mean: *value, peak: *value }).collect()
     }
 
     #[test]
     fn a_span_has_the_mean_and_the_peak_of_its_points_and_an_empty_one_is_left_out() {
         let fine = points(&[(60, 1.0), (70, 3.0), (110, 8.0), (300, 5.0)]);
-        let coarse = thin_out(&fine, 60);
-        assert_eq!(coarse[0], Point { at_s: 60, mean: 4.0, most: 8.0 });
-        assert_eq!(coarse[1], Point { at_s: 300, mean: 5.0, most: 5.0 });
+        let coarse = downsample(&fine, 60);
+        assert_eq!(coarse[0], Point { at_s: 60, mean: 4.0, peak: 8.0 });
+        assert_eq!(coarse[1], Point { at_s: 300, mean: 5.0, peak: 5.0 });
         assert_eq!(coarse.len(), 2);
-        assert_eq!(thin_out(&coarse, 3_600), [Point { at_s: 0, mean: 4.5, most: 8.0 }]);
-        assert_eq!(thin_out(&[], 60), []);
+        assert_eq!(downsample(&coarse, 3_600), [Point { at_s: 0, mean: 4.5, peak: 8.0 }]);
+        assert_eq!(downsample(&[], 60), []);
     }
 
     #[test]
     fn a_tier_is_made_of_whole_spans_of_the_one_before_and_is_kept_longer() {
         for pair in TIERS.windows(2) {
-            assert!(pair[1].span_s.is_multiple_of(pair[0].span_s) && pair[1].kept_s > pair[0].kept_s);
+            assert!(pair[1].span_s.is_multiple_of(pair[0].span_s) && pair[1].retention_s > pair[0].retention_s);
         }
         assert_eq!([3_600, 86_400, u64::MAX].map(|range| tier_for(range).span_s), [10, 60, 3_600]);
     }
 
     #[test]
-    fn the_time_to_full_follows_the_trend_and_is_not_said_of_a_short_one() {
+    fn the_time_to_full_follows_the_trend_and_needs_enough_history() {
         let hour = points(&[(0, 100.0), (3_600, 136.0)]);
-        assert_eq!(full_in_s(&hour, 236.0), Some(10_000));
-        assert_eq!(full_in_s(&points(&[(0, 1.0), (60, 2.0)]), 100.0), None, "a minute is no trend");
-        assert_eq!(full_in_s(&points(&[(0, 9.0), (7_200, 9.0)]), 100.0), None, "it does not grow");
-        assert_eq!(full_in_s(&[], 100.0), None);
+        assert_eq!(seconds_until_full(&hour, 236.0), Some(10_000));
+        assert_eq!(seconds_until_full(&points(&[(0, 1.0), (60, 2.0)]), 100.0), None, "a minute is no trend");
+        assert_eq!(seconds_until_full(&points(&[(0, 9.0), (7_200, 9.0)]), 100.0), None, "it does not grow");
+        assert_eq!(seconds_until_full(&[], 100.0), None);
     }
 
     #[test]

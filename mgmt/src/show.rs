@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_fit_their_numbers() {
+    fn values_are_formatted_with_suitable_units() {
         assert_eq!([5_000, 600_000, 7_200_000, 900_000_000].map(duration), ["5 s", "10m", "2h", "10d10h"]);
         assert_eq!([850.0, 3_210.0, 1_500_000.0].map(latency), ["850 µs", "3.2 ms", "1.5 s"]);
         assert_eq!((percent(1, 3), percent(1, 0), percent(u64::MAX, u64::MAX)), (33, 100, 100));

@@ -3,7 +3,7 @@
 
 mod kit;
 
-use kit::{ALICE, BOB, CODE, FakeUsers, WAITS, console, console_behind, csrf};
+use kit::{ALICE, BOB, CODE, FakeUsers, HANGING_USER, console, console_behind, csrf};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpStream,
@@ -14,7 +14,7 @@ fn users() -> FakeUsers {
 }
 
 #[tokio::test]
-async fn a_stranger_is_led_to_the_login_and_back() {
+async fn an_unauthenticated_user_is_redirected_to_the_login_and_back() {
     let console = console(Some(users())).await;
     let page = console.page("/volumes?q=a%20b", "").await;
     assert_eq!((page.status, page.header("location")), (303, "/login?next=%2Fvolumes%3Fq%3Da%2520b"));
@@ -48,7 +48,7 @@ async fn a_non_ascii_cookie_of_another_application_does_not_end_the_login() {
 async fn a_link_logs_in_once_and_not_from_another_site() {
     let console = console(Some(users())).await;
     let link = format!("/login?code={CODE}");
-    let from_elsewhere = console.ask("GET", &link, &[("sec-fetch-site", "cross-site")], "").await;
+    let from_elsewhere = console.request("GET", &link, &[("sec-fetch-site", "cross-site")], "").await;
     assert_eq!((from_elsewhere.status, from_elsewhere.header("set-cookie")), (200, ""), "it only asks");
     assert_eq!(console.page(&link, "").await.status, 303);
     assert_eq!(console.page(&link, "").await.status, 401);
@@ -63,7 +63,7 @@ async fn a_cluster_without_users_is_explained() {
 }
 
 #[tokio::test]
-async fn a_change_takes_a_proof_and_a_role() {
+async fn a_change_requires_a_csrf_token_and_a_role() {
     let console = console(Some(users())).await;
     let alice = console.login(ALICE).await;
     let page = console.page("/", &alice).await;
@@ -74,7 +74,7 @@ async fn a_change_takes_a_proof_and_a_role() {
     }
     assert_eq!(console.form("/do/alerts/webhook", &alice, &set(&csrf(&page.body))).await.status, 303);
     let json = [("cookie", alice.as_str()), ("content-type", "application/json")];
-    assert_eq!(console.ask("POST", "/api/v1/alerts/webhook", &json, "{\"url\":\"\"}").await.status, 403);
+    assert_eq!(console.request("POST", "/api/v1/alerts/webhook", &json, "{\"url\":\"\"}").await.status, 403);
 
     let bob = console.login(BOB).await;
     let page = console.page("/alerts", &bob).await;
@@ -118,7 +118,7 @@ async fn tokens_are_renewed_behind_the_cookie_and_a_logout_ends_it() {
 }
 
 #[tokio::test]
-async fn every_answer_tells_the_browser_to_load_nothing_from_elsewhere() {
+async fn every_response_has_a_same_origin_content_policy() {
     let console = console(Some(users())).await;
     let alice = console.login(ALICE).await;
     for path in [
@@ -154,19 +154,19 @@ async fn the_openapi_document_and_the_routes_are_the_same() {
         for method in methods.as_object().unwrap().keys() {
             let json = [("cookie", alice.as_str()), ("content-type", "application/json")];
             let answer =
-                console.ask(&method.to_uppercase(), path, &json, if method == "post" { "{}" } else { "" }).await;
+                console.request(&method.to_uppercase(), path, &json, if method == "post" { "{}" } else { "" }).await;
             // The handler rejects a POST without a CSRF token; the router would reject a wrong method or path.
             let expected: &[u16] = if method == "post" { &[403] } else { &[200, 400, 501, 502, 503, 409] };
             assert!(expected.contains(&answer.status), "{method} {path}: {} {}", answer.status, answer.body);
         }
     }
     let json = [("cookie", alice.as_str()), ("content-type", "application/json")];
-    assert_eq!(console.ask("POST", "/api/v1/volumes/nonsense", &json, "{}").await.status, 404);
+    assert_eq!(console.request("POST", "/api/v1/volumes/nonsense", &json, "{}").await.status, 404);
 }
 
 #[tokio::test]
-async fn who_was_disabled_is_out_within_seconds_and_acknowledges_nothing_more() {
-    let console = console(Some(users().of_an_empty_cluster())).await;
+async fn a_disabled_user_is_logged_out_within_seconds_and_cannot_acknowledge() {
+    let console = console(Some(users().empty_cluster())).await;
     while console.page("/health", "").await.status != 200 {
         tokio::task::yield_now().await;
     }
@@ -190,48 +190,48 @@ async fn behind_a_tls_proxy_cookies_are_secure_and_each_browser_has_its_own_addr
     let from = [("x-forwarded-for", "6.6.6.6, 192.0.2.7"), ("content-type", "application/x-www-form-urlencoded")];
     let login = "user=alice&password=right";
     let behind = console_behind(Some("127.0.0.1"), Some(users())).await;
-    let answer = behind.ask("POST", "/login", &from, login).await;
+    let answer = behind.request("POST", "/login", &from, login).await;
     assert!(answer.header("set-cookie").ends_with("; Secure"), "{}", answer.header("set-cookie"));
     assert_eq!(behind.users.last_login_from(), "192.0.2.7");
 
     // `X-Forwarded-For` from any other address is ignored.
     let elsewhere = console_behind(Some("127.0.0.9"), Some(users())).await;
-    let answer = elsewhere.ask("POST", "/login", &from, login).await;
+    let answer = elsewhere.request("POST", "/login", &from, login).await;
     assert!(answer.status == 303 && !answer.header("set-cookie").contains("Secure"), "{}", answer.header("set-cookie"));
     assert_eq!(elsewhere.users.last_login_from(), "127.0.0.1");
 }
 
 #[tokio::test]
-async fn a_console_tells_of_itself_as_every_process_does() {
+async fn the_console_serves_the_common_telemetry_endpoints() {
     let console = console(Some(users())).await;
     let health = console.page("/health", "").await;
     assert_eq!(health.status, 200, "{}", health.body);
     let health: serde_json::Value = serde_json::from_str(&health.body).unwrap();
     assert_eq!((&health["status"], &health["process"]["service.instance.id"]), (&"well".into(), &"mgmt1".into()));
-    let metrics = console.ask("GET", "/metrics", &[("accept", "application/openmetrics-text")], "").await;
+    let metrics = console.request("GET", "/metrics", &[("accept", "application/openmetrics-text")], "").await;
     assert!(metrics.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
     assert!(metrics.body.contains("service_instance_id=\"mgmt1\"") && metrics.body.ends_with("# EOF\n"));
 }
 
 #[tokio::test]
-async fn a_program_comes_with_a_token_of_the_cluster() {
+async fn an_api_client_authenticates_with_a_cluster_token() {
     let console = console(Some(users())).await;
     console.login(ALICE).await;
-    assert_eq!(console.ask("GET", "/api/v1/alerts", &[("authorization", "Bearer guessed")], "").await.status, 401);
+    assert_eq!(console.request("GET", "/api/v1/alerts", &[("authorization", "Bearer guessed")], "").await.status, 401);
     let token = console.users.token_of(ALICE.0);
     let headers = [("authorization", token.as_str()), ("content-type", "application/json")];
-    assert_eq!(console.ask("GET", "/api/v1/alerts", &headers, "").await.body, "[]");
-    let done = console.ask("POST", "/api/v1/alerts/webhook", &headers, "{\"url\":\"\"}").await;
+    assert_eq!(console.request("GET", "/api/v1/alerts", &headers, "").await.body, "[]");
+    let done = console.request("POST", "/api/v1/alerts/webhook", &headers, "{\"url\":\"\"}").await;
     assert_eq!(done.status, 200, "{}", done.body);
     // Known users can still read alerts while the cluster is unresponsive.
-    console.users.fall_silent();
-    assert_eq!(console.ask("GET", "/api/v1/alerts", &headers, "").await.status, 200);
+    console.users.stop_responding();
+    assert_eq!(console.request("GET", "/api/v1/alerts", &headers, "").await.status, 200);
     let unknown = format!("Bearer {}", pflex_proto::bearer::Bearer::new(9, [9; 32]));
-    assert_eq!(console.ask("GET", "/api/v1/alerts", &[("authorization", &unknown)], "").await.status, 503);
+    assert_eq!(console.request("GET", "/api/v1/alerts", &[("authorization", &unknown)], "").await.status, 503);
 }
 
 /// Sends a request without waiting for the response. `rest` holds the remaining headers and the body.
-async fn begun(url: &str, what: &str, rest: &str) -> TcpStream {
+async fn start_request(url: &str, what: &str, rest: &str) -> TcpStream {
     let address = url.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(format!("{what} HTTP/1.1\r\nhost: {address}\r\n{rest}").as_bytes()).await.unwrap();
@@ -257,14 +257,15 @@ async fn an_mdm_that_answers_slowly_is_explained_and_holds_up_no_page_that_needs
 }
 
 #[tokio::test]
-async fn logins_that_wait_for_the_cluster_have_a_bound_and_the_next_one_is_told() {
+async fn pending_logins_are_bounded_and_the_excess_is_rejected() {
     let console = console(Some(users())).await;
-    let form = format!("user={WAITS}&password=x");
+    let form = format!("user={HANGING_USER}&password=x");
     let head = "content-type: application/x-www-form-urlencoded\r\n";
     let mut waiting = Vec::new();
     for _ in 0..64 {
         waiting.push(
-            begun(&console.url, "POST /login", &format!("{head}content-length: {}\r\n\r\n{form}", form.len())).await,
+            start_request(&console.url, "POST /login", &format!("{head}content-length: {}\r\n\r\n{form}", form.len()))
+                .await,
         );
     }
     while console.users.waiting() < 64 {
@@ -276,12 +277,12 @@ async fn logins_that_wait_for_the_cluster_have_a_bound_and_the_next_one_is_told(
 }
 
 #[tokio::test]
-async fn two_hundred_viewers_follow_at_once() {
+async fn two_hundred_viewers_receive_live_updates() {
     let console = console(Some(users())).await;
     let alice = console.login(ALICE).await;
     let mut followers = Vec::new();
     for _ in 0..VIEWERS {
-        let stream = begun(&console.url, "GET /live", &format!("cookie: {alice}\r\n\r\n")).await;
+        let stream = start_request(&console.url, "GET /live", &format!("cookie: {alice}\r\n\r\n")).await;
         followers.push(BufReader::new(stream).lines());
     }
     // Every stream receives an event, and disables proxy buffering.

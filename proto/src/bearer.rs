@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_was_cut_or_grew_is_none() {
+    fn a_truncated_or_extended_token_is_rejected() {
         let whole = Bearer::new(7, [9; 32]).to_string();
         for bad in [&whole[..whole.len() - 1], &format!("{whole}0"), &whole.replace("09", "0é"), &whole.to_uppercase()]
         {

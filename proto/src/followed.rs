@@ -22,7 +22,7 @@ pub struct LeadershipMark(pub u64);
 
 /// The newest position in the cluster's history that a component has seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Followed {
+pub struct HistoryPosition {
     /// The cluster generation. Revisions of different generations are not comparable (S19).
     pub generation: ClusterGeneration,
     /// The newest revision.
@@ -31,9 +31,9 @@ pub struct Followed {
     pub leadership: LeadershipMark,
 }
 
-impl Followed {
+impl HistoryPosition {
     /// Converts the position that an MDM of this generation reported.
-    pub const fn reached(generation: ClusterGeneration, point: &pb::HistoryPoint) -> Self {
+    pub const fn from_message(generation: ClusterGeneration, point: &pb::HistoryPoint) -> Self {
         Self { generation, revision: Revision(point.revision), leadership: LeadershipMark(point.leadership) }
     }
 
@@ -44,7 +44,7 @@ impl Followed {
 }
 
 /// The form used in call metadata: `GENERATION.REVISION.MARK`.
-impl fmt::Display for Followed {
+impl fmt::Display for HistoryPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{:x}", self.generation, self.revision, self.leadership.0)
     }
@@ -53,23 +53,23 @@ impl fmt::Display for Followed {
 /// The error for text that is not a valid history position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("expected GENERATION.REVISION.MARK")]
-pub struct NotAPoint;
+pub struct ParsePositionError;
 
-impl FromStr for Followed {
-    type Err = NotAPoint;
+impl FromStr for HistoryPosition {
+    type Err = ParsePositionError;
 
-    fn from_str(text: &str) -> Result<Self, NotAPoint> {
+    fn from_str(text: &str) -> Result<Self, ParsePositionError> {
         let mut parts = text.split('.');
         let (Some(generation), Some(revision), Some(mark), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(NotAPoint);
+            return Err(ParsePositionError);
         };
-        let number = |text: &str| text.parse().map_err(|_error| NotAPoint);
+        let number = |text: &str| text.parse().map_err(|_error| ParsePositionError);
         Ok(Self {
             generation: ClusterGeneration(number(generation)?),
             revision: Revision(number(revision)?),
-            leadership: LeadershipMark(u64::from_str_radix(mark, 16).map_err(|_error| NotAPoint)?),
+            leadership: LeadershipMark(u64::from_str_radix(mark, 16).map_err(|_error| ParsePositionError)?),
         })
     }
 }
@@ -78,25 +78,25 @@ impl FromStr for Followed {
 mod tests {
     use super::*;
 
-    fn followed(generation: u64, revision: u64, mark: u64) -> Followed {
+    fn position(generation: u64, revision: u64, mark: u64) -> HistoryPosition {
         let (generation, revision) = (ClusterGeneration(generation), Revision(revision));
-        Followed { generation, revision, leadership: LeadershipMark(mark) }
+        HistoryPosition { generation, revision, leadership: LeadershipMark(mark) }
     }
 
     #[test]
-    fn a_point_survives_the_wire_and_what_is_none_is_refused() {
-        let point = followed(1, 60, u64::MAX);
+    fn a_position_round_trips_and_malformed_text_is_refused() {
+        let point = position(1, 60, u64::MAX);
         assert_eq!(point.to_string(), "1.60.ffffffffffffffff");
         assert_eq!(point.to_string().parse(), Ok(point));
         for bad in ["", "1", "1.2", "1.2.x", "1.2.3.4", "-1.2.3"] {
-            assert_eq!(bad.parse::<Followed>(), Err(NotAPoint), "{bad:?}");
+            assert_eq!(bad.parse::<HistoryPosition>(), Err(ParsePositionError), "{bad:?}");
         }
     }
 
     #[test]
     fn a_newer_generation_is_later_whatever_its_revision() {
-        assert!(followed(2, 5, 1).is_after(&followed(1, 60, 1)));
-        assert!(followed(1, 61, 2).is_after(&followed(1, 60, 1)));
-        assert!(!followed(1, 60, 2).is_after(&followed(1, 60, 1)));
+        assert!(position(2, 5, 1).is_after(&position(1, 60, 1)));
+        assert!(position(1, 61, 2).is_after(&position(1, 60, 1)));
+        assert!(!position(1, 60, 2).is_after(&position(1, 60, 1)));
     }
 }

@@ -48,7 +48,7 @@ pub struct JoinToken {
     /// The credential that the joining process presents.
     pub secret: Bearer,
     /// The fingerprint of the CA that signed the MDMs' certificates.
-    pub authority: Fingerprint,
+    pub ca_fingerprint: Fingerprint,
 }
 
 /// The error for text that is not a valid join token.
@@ -58,7 +58,7 @@ pub struct ParseJoinTokenError;
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.secret, self.authority)
+        write!(f, "{}.{}", self.secret, self.ca_fingerprint)
     }
 }
 
@@ -67,7 +67,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, ParseJoinTokenError> {
         let (secret, authority) = text.split_once('.').ok_or(ParseJoinTokenError)?;
-        Ok(Self { secret: secret.parse().map_err(|_| ParseJoinTokenError)?, authority: authority.parse()? })
+        Ok(Self { secret: secret.parse().map_err(|_| ParseJoinTokenError)?, ca_fingerprint: authority.parse()? })
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
 
         #[test]
         fn a_token_is_read_as_it_was_written(id: u64, secret: [u8; 32], certificate: Vec<u8>) {
-            let token = JoinToken { secret: Bearer::new(id, secret), authority: Fingerprint::of(&certificate) };
+            let token = JoinToken { secret: Bearer::new(id, secret), ca_fingerprint: Fingerprint::of(&certificate) };
             prop_assert_eq!(token.to_string().parse(), Ok(token));
         }
 
@@ -93,8 +93,8 @@ mod tests {
     }
 
     #[test]
-    fn one_without_its_authority_is_none() {
-        let token = JoinToken { secret: Bearer::new(7, [9; 32]), authority: Fingerprint::of(b"x") };
+    fn a_token_without_a_ca_fingerprint_is_rejected() {
+        let token = JoinToken { secret: Bearer::new(7, [9; 32]), ca_fingerprint: Fingerprint::of(b"x") };
         let whole = token.to_string();
         for bad in
             [&whole[..whole.len() - 1], &token.secret.to_string(), &format!("{whole}0"), &whole.replace('.', ".+")]

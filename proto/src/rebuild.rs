@@ -77,7 +77,7 @@ impl RebuildPolicy {
     /// Upper limit of `spare_percent`.
     pub const MAX_SPARE_PERCENT: u32 = 50;
     /// The lowest rate limit: at less, copying one chunk could exceed the timeouts that wait for it.
-    pub const LEAST_BYTES_PER_SECOND: u64 = 1 << 20;
+    pub const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 }
 
 impl Default for RebuildPolicy {

@@ -16,7 +16,7 @@ pub fn id_of(reference: &str) -> Option<u64> {
 
 impl crate::pb::EntityKind {
     /// Returns the kind's name in messages and on the command line.
-    pub const fn word(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "object",
             Self::Domain => "domain",

@@ -32,7 +32,7 @@ impl Role {
     }
 
     /// The inverse of [`Self::code`].
-    pub const fn of(code: u32) -> Option<Self> {
+    pub const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Monitor),
             2 => Some(Self::Operator),
@@ -42,7 +42,7 @@ impl Role {
     }
 
     /// Returns the role's name on the command line and in messages.
-    pub const fn word(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
             Self::Monitor => "monitor",
             Self::Operator => "operator",
@@ -72,9 +72,9 @@ impl Role {
 
 /// Who may call a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Need {
+pub enum RequiredAccess {
     /// Anyone, without authentication, as for logging in.
-    Nothing,
+    Public,
     /// The cluster's own processes.
     Component,
     /// Storage servers.
@@ -85,9 +85,9 @@ pub enum Need {
     Role(Role),
 }
 
-const TABLE: &[(Need, &[&str])] = &[
+const TABLE: &[(RequiredAccess, &[&str])] = &[
     (
-        Need::Nothing,
+        RequiredAccess::Public,
         &[
             "Users/Login",
             "Users/Refresh",
@@ -99,7 +99,7 @@ const TABLE: &[(Need, &[&str])] = &[
         ],
     ),
     (
-        Need::Component,
+        RequiredAccess::Component,
         &[
             "Discovery/Register",
             "Liveness/Report",
@@ -110,7 +110,7 @@ const TABLE: &[(Need, &[&str])] = &[
         ],
     ),
     (
-        Need::Server,
+        RequiredAccess::Server,
         &[
             "Liveness/Beats",
             "Cuts/Follow",
@@ -123,9 +123,9 @@ const TABLE: &[(Need, &[&str])] = &[
             "Recovery/RefuseDevice",
         ],
     ),
-    (Need::Client, &["Tokens/Issue"]),
+    (RequiredAccess::Client, &["Tokens/Issue"]),
     (
-        Need::Role(Role::Monitor),
+        RequiredAccess::Role(Role::Monitor),
         &[
             "Sessions/OpenClient",
             "Discovery/Topology",
@@ -176,7 +176,7 @@ const TABLE: &[(Need, &[&str])] = &[
         ],
     ),
     (
-        Need::Role(Role::Operator),
+        RequiredAccess::Role(Role::Operator),
         &[
             "Admin/CreateDomain",
             "Admin/DeleteDomain",
@@ -234,7 +234,7 @@ const TABLE: &[(Need, &[&str])] = &[
         ],
     ),
     (
-        Need::Role(Role::Admin),
+        RequiredAccess::Role(Role::Admin),
         &[
             "Cluster/AddNode",
             "Cluster/RemoveNode",
@@ -265,18 +265,18 @@ const TABLE: &[(Need, &[&str])] = &[
     ),
 ];
 
-static NEEDS: LazyLock<HashMap<&'static str, Need>> = LazyLock::new(|| {
+static ACCESS_BY_PATH: LazyLock<HashMap<&'static str, RequiredAccess>> = LazyLock::new(|| {
     TABLE.iter().flat_map(|(need, methods)| methods.iter().map(move |method| (*method, *need))).collect()
 });
 
 /// Returns who may call the method at `path`, such as `/pflex.v1.Admin/ListVolumes`; `None` for an unknown method.
-pub fn need(path: &str) -> Option<Need> {
-    NEEDS.get(path.strip_prefix("/pflex.v1.")?).copied()
+pub fn required_access(path: &str) -> Option<RequiredAccess> {
+    ACCESS_BY_PATH.get(path.strip_prefix("/pflex.v1.")?).copied()
 }
 
 /// Methods that have no entry in the table.
-pub fn unlisted() -> Vec<&'static str> {
-    METHODS.iter().copied().filter(|method| !NEEDS.contains_key(method)).collect()
+pub fn unlisted_methods() -> Vec<&'static str> {
+    METHODS.iter().copied().filter(|method| !ACCESS_BY_PATH.contains_key(method)).collect()
 }
 
 #[cfg(test)]
@@ -285,9 +285,9 @@ mod tests {
 
     #[test]
     fn every_method_has_one_entry_and_every_entry_a_method() {
-        assert_eq!(unlisted(), [""; 0], "say in `TABLE` who may call these");
+        assert_eq!(unlisted_methods(), [""; 0], "say in `TABLE` who may call these");
         let entries: Vec<&str> = TABLE.iter().flat_map(|(_, methods)| methods.iter().copied()).collect();
-        assert_eq!(entries.len(), NEEDS.len(), "a method is named twice");
+        assert_eq!(entries.len(), ACCESS_BY_PATH.len(), "a method is named twice");
         for entry in entries {
             assert!(METHODS.contains(&entry), "there is no method {entry}");
         }
@@ -295,12 +295,12 @@ mod tests {
 
     #[test]
     fn a_path_finds_its_role() {
-        assert_eq!(need("/pflex.v1.Admin/ListVolumes"), Some(Need::Role(Role::Monitor)));
-        assert_eq!(need("/pflex.v1.Admin/Nonsense"), None);
-        assert_eq!(need("/other.v1.Admin/ListVolumes"), None);
+        assert_eq!(required_access("/pflex.v1.Admin/ListVolumes"), Some(RequiredAccess::Role(Role::Monitor)));
+        assert_eq!(required_access("/pflex.v1.Admin/Nonsense"), None);
+        assert_eq!(required_access("/other.v1.Admin/ListVolumes"), None);
         assert!(Role::Admin > Role::Operator && Role::Operator > Role::Monitor);
         for role in [Role::Monitor, Role::Operator, Role::Admin] {
-            assert_eq!(Role::of(role.code()), Some(role));
+            assert_eq!(Role::from_code(role.code()), Some(role));
             assert_eq!(Role::from_message(role.to_message()), Some(role));
         }
     }

@@ -295,7 +295,7 @@ impl SessionKey {
     }
 
     /// Appends `message` and its MAC to `out`; for `frame::encode_frame_with`.
-    pub fn seal(&self, header: &[u8; MAC_HEADER_SIZE], message: &impl Wire, out: &mut Vec<u8>) {
+    pub fn append_with_mac(&self, header: &[u8; MAC_HEADER_SIZE], message: &impl Wire, out: &mut Vec<u8>) {
         let start = out.len();
         message.encode(out);
         let mac = if IS_CHECKED { self.mac(header, &out[start..]) } else { [0; MAC_SIZE] };
@@ -303,7 +303,7 @@ impl SessionKey {
     }
 
     /// Verifies the MAC at the end of `body`.
-    pub fn opens(&self, header: &[u8; MAC_HEADER_SIZE], body: &[u8]) -> bool {
+    pub fn verify_mac(&self, header: &[u8; MAC_HEADER_SIZE], body: &[u8]) -> bool {
         body.split_last_chunk::<MAC_SIZE>()
             .is_some_and(|(message, mac)| !IS_CHECKED || equal_in_constant_time(&self.mac(header, message), mac))
     }
@@ -313,7 +313,7 @@ impl SessionKey {
 ///
 /// # Errors
 /// [`CodecError::Truncated`] if the body is shorter than a MAC, or the message's decoding error.
-pub fn unsealed<T: Wire>(body: &[u8]) -> Result<T, CodecError> {
+pub fn decode_unverified<T: Wire>(body: &[u8]) -> Result<T, CodecError> {
     let missing = MAC_SIZE.saturating_sub(body.len());
     let (message, _) = body.split_last_chunk::<MAC_SIZE>().ok_or(CodecError::Truncated { at: body.len(), missing })?;
     T::from_bytes(message)
@@ -390,17 +390,20 @@ mod tests {
     }
 
     #[test]
-    fn a_request_of_one_session_opens_in_no_other() {
+    fn a_request_of_one_session_verifies_in_no_other() {
         let (_, key) = secret(1, 7).sign(&token());
         let generation = Generation { boot: 1, counter: 1, process: ProcessId::from_bytes([2; 16]) };
         let here = key.session_key(&[1; 16], &generation, DeviceId(1));
         let mut body = Vec::new();
-        here.seal(&[0; MAC_HEADER_SIZE], &5_u64, &mut body);
-        assert!(here.opens(&[0; MAC_HEADER_SIZE], &body));
-        assert_eq!(unsealed::<u64>(&body), Ok(5));
-        assert!(!here.opens(&[1; MAC_HEADER_SIZE], &body), "another header");
-        assert!(!key.session_key(&[2; 16], &generation, DeviceId(1)).opens(&[0; MAC_HEADER_SIZE], &body), "nonce");
-        assert!(!key.session_key(&[1; 16], &generation, DeviceId(2)).opens(&[0; MAC_HEADER_SIZE], &body), "device");
+        here.append_with_mac(&[0; MAC_HEADER_SIZE], &5_u64, &mut body);
+        assert!(here.verify_mac(&[0; MAC_HEADER_SIZE], &body));
+        assert_eq!(decode_unverified::<u64>(&body), Ok(5));
+        assert!(!here.verify_mac(&[1; MAC_HEADER_SIZE], &body), "another header");
+        assert!(!key.session_key(&[2; 16], &generation, DeviceId(1)).verify_mac(&[0; MAC_HEADER_SIZE], &body), "nonce");
+        assert!(
+            !key.session_key(&[1; 16], &generation, DeviceId(2)).verify_mac(&[0; MAC_HEADER_SIZE], &body),
+            "device"
+        );
     }
 
     #[test]

@@ -21,7 +21,7 @@ const MAX_SLICES: usize = 32;
 /// Buffer space per socket read: more than 32 writes of 4 KiB.
 const READ_SIZE: usize = 256 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call.
-const LEAST_READ_SIZE: usize = 32 << 10;
+const MIN_READ_SIZE: usize = 32 << 10;
 
 /// Reads once, after reserving space for a message of `needed` bytes. Returns the bytes read; 0 means end of stream.
 pub(crate) fn poll_fill<R: AsyncRead>(
@@ -32,7 +32,7 @@ pub(crate) fn poll_fill<R: AsyncRead>(
 ) -> Poll<io::Result<usize>> {
     let missing = needed.saturating_sub(input.len());
     let room = input.capacity() - input.len();
-    if room < missing.max(LEAST_READ_SIZE) {
+    if room < missing.max(MIN_READ_SIZE) {
         input.reserve(missing.max(READ_SIZE));
     }
     poll_read_buf(io, context, input)
@@ -90,12 +90,12 @@ impl Output {
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.forget(sent);
+            self.consume(sent);
         }
         Poll::Ready(Ok(()))
     }
 
-    fn forget(&mut self, mut sent: usize) {
+    fn consume(&mut self, mut sent: usize) {
         self.queued -= sent;
         while let Some(piece) = self.pieces.front_mut() {
             if piece.len() > sent {

@@ -42,7 +42,7 @@ impl VolumeCipher {
     ///
     /// # Errors
     /// [`IoError::Invalid`]: the client was told the size of a sector when it opened the volume.
-    pub fn check(&self, ByteRange { offset, length }: ByteRange) -> Result<(), IoError> {
+    pub fn check_alignment(&self, ByteRange { offset, length }: ByteRange) -> Result<(), IoError> {
         let whole = |value: u64| value.is_multiple_of(SECTOR.into());
         if whole(offset.0) && whole(length.0) {
             return Ok(());
@@ -54,9 +54,9 @@ impl VolumeCipher {
     /// Encrypts `data` for storage at `offset`.
     ///
     /// # Errors
-    /// See [`check`](Self::check).
-    pub fn seal(&self, offset: ByteOffset, data: Bytes) -> Result<Bytes, IoError> {
-        self.check(ByteRange { offset, length: ByteCount(data.len() as u64) })?;
+    /// See [`check_alignment`](Self::check_alignment).
+    pub fn encrypt(&self, offset: ByteOffset, data: Bytes) -> Result<Bytes, IoError> {
+        self.check_alignment(ByteRange { offset, length: ByteCount(data.len() as u64) })?;
         // Encrypt in place only if the buffer is not shared; otherwise copy it.
         let mut sealed = data.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         let first = offset.0 / u64::from(SECTOR);
@@ -65,7 +65,7 @@ impl VolumeCipher {
     }
 
     /// Decrypts data read from `offset`.
-    pub fn open(&self, offset: ByteOffset, stored: Payload) -> Payload {
+    pub fn decrypt(&self, offset: ByteOffset, stored: Payload) -> Payload {
         let mut at = offset.0;
         let pieces: Vec<Piece> = stored
             .into_pieces()
@@ -73,7 +73,7 @@ impl VolumeCipher {
                 let begins = at;
                 at += piece.len() as u64;
                 match piece {
-                    Piece::Data(bytes) => Piece::Data(self.opened(begins, bytes)),
+                    Piece::Data(bytes) => Piece::Data(self.decrypt_bytes(begins, bytes)),
                     hole @ Piece::Hole(_) => hole,
                 }
             })
@@ -81,7 +81,7 @@ impl VolumeCipher {
         Payload::of(pieces)
     }
 
-    fn opened(&self, offset: u64, stored: Bytes) -> Bytes {
+    fn decrypt_bytes(&self, offset: u64, stored: Bytes) -> Bytes {
         let mut opened = stored.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         for (sector, number) in opened.chunks_exact_mut(SECTOR_BYTES).zip(offset / u64::from(SECTOR)..) {
             if sector.iter().any(|byte| *byte != 0) {
@@ -105,7 +105,7 @@ mod tests {
 
     /// A vector of IEEE 1619-2007: XTS-AES-256, its number 10, 512 bytes 00 01 .. FF 00 .. in sector 0xFF.
     #[test]
-    fn it_is_the_xts_of_the_standard() {
+    fn ciphertext_matches_the_xts_standard() {
         let hex = |text: &str| -> Vec<u8> {
             (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
         };
@@ -114,7 +114,7 @@ mod tests {
         );
         let key: VolumeKey = Zeroizing::new(key.try_into().unwrap());
         let plain: Vec<u8> = (0..512).map(|at| at as u8).collect();
-        let sealed = VolumeCipher::new(&key).seal(ByteOffset(0xFF * 512), plain.into()).unwrap();
+        let sealed = VolumeCipher::new(&key).encrypt(ByteOffset(0xFF * 512), plain.into()).unwrap();
         assert_eq!(sealed[..16], hex("1c3b3a102f770386e4836c99e370cf9b"));
     }
 
@@ -126,11 +126,11 @@ mod tests {
             let cipher = cipher(1);
             let plain: Vec<u8> = (0..sectors * SECTOR_BYTES).map(|at| (at / 7) as u8 | 1).collect();
             let offset = ByteOffset(first * u64::from(SECTOR));
-            let sealed = cipher.seal(offset, plain.clone().into()).unwrap();
+            let sealed = cipher.encrypt(offset, plain.clone().into()).unwrap();
             prop_assert_ne!(&sealed[..], &plain[..]);
             let (front, back) = sealed.split_at(cut.min(sectors) * SECTOR_BYTES);
             let stored = Payload::of([front, back].map(|part| Piece::Data(Bytes::copy_from_slice(part))));
-            let read: Vec<u8> = cipher.open(offset, stored).pieces().flatten().collect();
+            let read: Vec<u8> = cipher.decrypt(offset, stored).pieces().flatten().collect();
             prop_assert_eq!(read, plain);
         }
     }
@@ -138,23 +138,23 @@ mod tests {
     #[test]
     fn holes_and_zeroed_sectors_are_zeros_and_another_key_reads_nothing() {
         let offset = ByteOffset(4_096);
-        let sealed = cipher(1).seal(offset, vec![7; 512].into()).unwrap();
+        let sealed = cipher(1).encrypt(offset, vec![7; 512].into()).unwrap();
         let stored = Payload::of([Piece::Data(sealed.clone()), Piece::Data(vec![0; 512].into()), Piece::Hole(1 << 20)]);
-        let read = cipher(1).open(offset, stored);
+        let read = cipher(1).decrypt(offset, stored);
         assert!(read.has_holes());
         let read: Vec<u8> = read.pieces().flatten().collect();
         assert!(read[..512] == [7; 512] && read[512..].iter().all(|byte| *byte == 0));
-        let wrong: Vec<u8> = cipher(2).open(offset, sealed.into()).pieces().flatten().collect();
+        let wrong: Vec<u8> = cipher(2).decrypt(offset, sealed.into()).pieces().flatten().collect();
         assert_ne!(wrong, [7; 512]);
-        let elsewhere = cipher(1).seal(ByteOffset(0), vec![7; 512].into()).unwrap();
-        assert_ne!(elsewhere, cipher(1).seal(offset, vec![7; 512].into()).unwrap(), "equal sectors look different");
+        let elsewhere = cipher(1).encrypt(ByteOffset(0), vec![7; 512].into()).unwrap();
+        assert_ne!(elsewhere, cipher(1).encrypt(offset, vec![7; 512].into()).unwrap(), "equal sectors look different");
     }
 
     #[test]
-    fn parts_of_sectors_are_refused() {
+    fn partial_sectors_are_refused() {
         let cipher = cipher(1);
-        assert!(cipher.seal(ByteOffset(1), vec![0; 512].into()).is_err());
-        assert!(cipher.seal(ByteOffset(0), vec![0; 511].into()).is_err());
-        assert!(cipher.check(ByteRange::new(512, 1_024)).is_ok());
+        assert!(cipher.encrypt(ByteOffset(1), vec![0; 512].into()).is_err());
+        assert!(cipher.encrypt(ByteOffset(0), vec![0; 511].into()).is_err());
+        assert!(cipher.check_alignment(ByteRange::new(512, 1_024)).is_ok());
     }
 }

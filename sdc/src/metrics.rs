@@ -43,7 +43,12 @@ pflex_common::instruments! {
 }
 
 /// Publishes a volume's IO counters, whether or not it is still mapped.
-pub(crate) fn volume(readings: &mut Readings<'_>, volume: VolumeId, statistics: &Statistics, writes_in_flight: usize) {
+pub(crate) fn publish_volume(
+    readings: &mut Readings<'_>,
+    volume: VolumeId,
+    statistics: &Statistics,
+    writes_in_flight: usize,
+) {
     let id: &dyn fmt::Display = &volume;
     let [_, _, read_bytes, written_bytes] = statistics.counters();
     readings.put(&IO_TRANSFERRED, [id, &"read"], read_bytes);
@@ -51,27 +56,27 @@ pub(crate) fn volume(readings: &mut Readings<'_>, volume: VolumeId, statistics: 
     readings.put(&IO_FAILED, [id], statistics.errors.load(Relaxed));
     readings.put(&IO_RETRIED, [id], statistics.retries.load(Relaxed));
     readings.put(&IO_LONGEST_STALL, [id], statistics.longest_stall().as_secs_f64());
-    readings.put(&WRITES_ACTIVE, [id], whole(writes_in_flight));
+    readings.put(&WRITES_ACTIVE, [id], to_i64(writes_in_flight));
 }
 
 /// Publishes a mapping's latency and throttling metrics.
-pub(crate) fn mapping(readings: &mut Readings<'_>, volume: VolumeId, usage: &Arc<Usage>) {
+pub(crate) fn publish_mapping(readings: &mut Readings<'_>, volume: VolumeId, usage: &Arc<Usage>) {
     let id: &dyn fmt::Display = &volume;
     readings.put(&IO_DURATION, [id, &"read"], usage.reads.snapshot());
     readings.put(&IO_DURATION, [id, &"write"], usage.writes.snapshot());
     readings.put(&IO_DURATION, [id, &"flush"], usage.flushes.snapshot());
-    readings.put(&THROTTLED, [id], usage.throttle.held_back());
-    readings.put(&THROTTLED_TIME, [id], usage.throttle.held_back_for());
-    readings.put(&THROTTLED_WAITING, [id], whole(usage.throttle.waiting()));
+    readings.put(&THROTTLED, [id], usage.throttle.delayed());
+    readings.put(&THROTTLED_TIME, [id], usage.throttle.total_delay());
+    readings.put(&THROTTLED_WAITING, [id], to_i64(usage.throttle.waiting()));
 }
 
 /// Publishes the process-wide metrics.
-pub(crate) fn process(readings: &mut Readings<'_>, connections: usize, unreached: usize) {
-    readings.put(&CONNECTIONS, [], whole(connections));
-    readings.put(&SERVERS_UNREACHED, [], whole(unreached));
+pub(crate) fn publish_process(readings: &mut Readings<'_>, connections: usize, unreached: usize) {
+    readings.put(&CONNECTIONS, [], to_i64(connections));
+    readings.put(&SERVERS_UNREACHED, [], to_i64(unreached));
 }
 
-fn whole(value: usize) -> i64 {
+fn to_i64(value: usize) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
@@ -84,15 +89,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_volume_counts_is_published_as_its_series() {
+    async fn volume_counters_are_published_as_series() {
         let (statistics, usage) = (Arc::new(Statistics::default()), Usage::new());
         let id = VolumeId(4_711);
         let _observer = observe({
             let (statistics, usage) = (Arc::clone(&statistics), Arc::clone(&usage));
             move |readings| {
-                volume(readings, id, &statistics, 3);
-                mapping(readings, id, &usage);
-                process(readings, 2, 1);
+                publish_volume(readings, id, &statistics, 3);
+                publish_mapping(readings, id, &usage);
+                publish_process(readings, 2, 1);
             }
         });
         usage.writes.record(Duration::from_millis(3));

@@ -30,7 +30,7 @@ async fn client(program: &str, arguments: &[&str]) -> Result<String, String> {
 }
 
 /// A registered SDC and its fake MDM.
-struct Started {
+struct RunningSdc {
     mdm: fake_mdm::FakeMdm,
     dir: tempfile::TempDir,
     registered: pb::RegisterRequest,
@@ -38,8 +38,8 @@ struct Started {
     running: tokio::task::JoinHandle<Result<(), SdcError>>,
 }
 
-impl Started {
-    async fn on(cluster: &FakeCluster) -> Self {
+impl RunningSdc {
+    async fn start(cluster: &FakeCluster) -> Self {
         let (mdm, endpoint) = start_mdm(cluster).await;
         let dir = tempfile::tempdir().unwrap();
         let shutdown = CancellationToken::new();
@@ -55,7 +55,7 @@ impl Started {
     }
 
     /// Shuts the SDC down gracefully, and returns its data directory.
-    async fn end(self) -> tempfile::TempDir {
+    async fn stop(self) -> tempfile::TempDir {
         self.shutdown.cancel();
         tokio::time::timeout(Duration::from_secs(10), self.running).await.unwrap().unwrap().unwrap();
         self.dir
@@ -65,7 +65,7 @@ impl Started {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     let cluster = FakeCluster::start(2, 1).await;
-    let sdc = Started::on(&cluster).await;
+    let sdc = RunningSdc::start(&cluster).await;
     let (request, dir, mdm) = (&sdc.registered, &sdc.dir, &sdc.mdm);
     let addresses = request.addresses.clone().unwrap();
     assert_eq!((request.name.as_str(), request.kind), ("sdc1", pb::ComponentKind::Sdc as i32));
@@ -103,14 +103,14 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     client("nbdinfo", &[&format!("{nbd}/fresh")]).await.unwrap();
     assert!(client("nbdinfo", &[&demo]).await.is_err());
 
-    let dir = sdc.end().await;
+    let dir = sdc.stop().await;
     assert!(!dir.path().join("nbd.sock").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections() {
     let cluster = FakeCluster::start(2, 1).await;
-    let sdc = Started::on(&cluster).await;
+    let sdc = RunningSdc::start(&cluster).await;
     let (mdm, address) = (&sdc.mdm, sdc.nbd());
     let open = async || {
         let stream = tokio::net::TcpStream::connect(&address).await.unwrap();
@@ -148,13 +148,13 @@ async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections
         let ended = tokio::time::timeout(Duration::from_secs(20), client.try_answer()).await;
         assert!(ended.unwrap().is_none(), "closed, with nothing left to answer");
     }
-    sdc.end().await;
+    sdc.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_snapshot_of_a_volume_is_err_unknown_with_its_reason_and_haggling_goes_on() {
     let cluster = FakeCluster::start(1, 1).await;
-    let sdc = Started::on(&cluster).await;
+    let sdc = RunningSdc::start(&cluster).await;
     let address = sdc.nbd();
     let stream = async || tokio::net::TcpStream::connect(&address).await.unwrap();
     let mut client = nbd::Client::greet(stream().await, 3).await;
@@ -179,11 +179,11 @@ async fn an_unknown_snapshot_of_a_volume_is_err_unknown_with_its_reason_and_hagg
     old.send_option(nbd::OPT_EXPORT_NAME, b"demo@monday").await;
     assert!(tokio::io::AsyncReadExt::read_u8(&mut old.stream).await.is_err(), "closed");
     drop((client, old));
-    sdc.end().await;
+    sdc.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_another_process_took_over_ends_by_itself() {
+async fn a_superseded_process_exits() {
     let cluster = FakeCluster::start(1, 1).await;
     let (mdm, endpoint) = start_mdm(&cluster).await;
     let dir = tempfile::tempdir().unwrap();
@@ -215,7 +215,7 @@ async fn a_directory_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn a_port_in_use_is_named_in_the_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(&Endpoint::new("127.0.0.1", 1), dir.path());

@@ -59,7 +59,7 @@ wait $fuse
 "#;
 
 /// Returns why the test cannot run on this host, if it cannot.
-async fn impossible() -> Option<String> {
+async fn skip_reason() -> Option<String> {
     if !is_root() {
         return Some("mounting needs root".to_owned());
     }
@@ -90,8 +90,8 @@ fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0)
 }
 
-async fn lives_on_a_volume(kind: &str) {
-    if let Some(why) = impossible().await {
+async fn check_file_system(kind: &str) {
+    if let Some(why) = skip_reason().await {
         println!("SKIPPED: no {kind} on a volume here: {why}");
         return;
     }
@@ -124,11 +124,11 @@ async fn lives_on_a_volume(kind: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ext4_lives_on_a_volume() {
-    lives_on_a_volume("ext4").await;
+async fn ext4_works_on_a_volume() {
+    check_file_system("ext4").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfs_lives_on_a_volume() {
-    lives_on_a_volume("xfs").await;
+async fn xfs_works_on_a_volume() {
+    check_file_system("xfs").await;
 }

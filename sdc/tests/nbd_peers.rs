@@ -30,9 +30,9 @@ const DIFFERENCES: &[(&str, &str, &str, &str)] = &include!("nbd/differences.in")
 
 type Steps = BTreeMap<String, String>;
 /// Step name, preceding options, the option under test and its data.
-type Haggled<'a> = (&'a str, Vec<(u32, Vec<u8>)>, u32, Vec<u8>);
+type OptionCase<'a> = (&'a str, Vec<(u32, Vec<u8>)>, u32, Vec<u8>);
 /// Step name, command, flags, offset, length, payload.
-type Asked<'a> = (&'a str, u16, u16, u64, u64, &'a [u8]);
+type RequestCase<'a> = (&'a str, u16, u16, u64, u64, &'a [u8]);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_give_the_same_answers_but_for_those_that_are_listed() {
@@ -123,12 +123,12 @@ async fn option(socket: &Path, before: &[(u32, Vec<u8>)], kind: u32, data: &[u8]
     }
     match client.try_option(kind, data).await {
         None => "closed".to_owned(),
-        Some(replies) => replies.iter().map(word).collect::<Vec<_>>().join(" "),
+        Some(replies) => replies.iter().map(describe_option_reply).collect::<Vec<_>>().join(" "),
     }
 }
 
 /// Summarises a reply to an option.
-fn word((kind, data): &(u32, Vec<u8>)) -> String {
+fn describe_option_reply((kind, data): &(u32, Vec<u8>)) -> String {
     let error = |kind: u32| match kind & 0xffff {
         1 => "UNSUP",
         2 => "POLICY",
@@ -155,7 +155,7 @@ fn word((kind, data): &(u32, Vec<u8>)) -> String {
 async fn options(socket: &Path, steps: &mut Steps) {
     let structured = || vec![(OPT_STRUCTURED_REPLY, vec![])];
     let go = export("demo", &[3]);
-    let cases: Vec<Haggled<'_>> = vec![
+    let cases: Vec<OptionCase<'_>> = vec![
         ("LIST", vec![], OPT_LIST, vec![]),
         ("LIST with data", vec![], OPT_LIST, b"x".to_vec()),
         ("ABORT", vec![], OPT_ABORT, vec![]),
@@ -197,7 +197,7 @@ async fn options(socket: &Path, steps: &mut Steps) {
 }
 
 /// Summarises a reply to a request.
-fn told(answer: Option<(u64, Answer)>) -> String {
+fn describe_reply(answer: Option<(u64, Answer)>) -> String {
     let Some((_, answer)) = answer else { return "closed".to_owned() };
     let error = match answer.error {
         0 => "ok",
@@ -220,7 +220,7 @@ fn told(answer: Option<(u64, Answer)>) -> String {
 
 async fn ask(client: &mut Client<UnixStream>, kind: u16, flags: u16, offset: u64, length: u64, data: &[u8]) -> String {
     client.send(kind, flags, offset, length, data).await;
-    told(client.try_answer().await)
+    describe_reply(client.try_answer().await)
 }
 
 async fn requests(socket: &Path, form: Form, steps: &mut Steps) {
@@ -231,7 +231,7 @@ async fn requests(socket: &Path, form: Form, steps: &mut Steps) {
     ask(&mut client, TRIM, 0, 0, SIZE, &[]).await;
     let data = vec![7; 65536];
     let mib = 1_u64 << 20;
-    let cases: Vec<Asked<'_>> = vec![
+    let cases: Vec<RequestCase<'_>> = vec![
         ("READ of a hole", READ, 0, 0, 65536, &[]),
         ("READ of a hole, DF", READ, DF, 0, 65536, &[]),
         ("BLOCK_STATUS of a hole", BLOCK_STATUS, 0, 0, mib, &[]),
@@ -281,7 +281,7 @@ async fn extended(socket: &Path, steps: &mut Steps) {
     }
     let mut client = Client::open(UnixStream::connect(socket).await.unwrap(), "demo", Form::Extended).await;
     ask(&mut client, TRIM, 0, 0, SIZE, &[]).await;
-    let cases: Vec<Asked<'_>> = vec![
+    let cases: Vec<RequestCase<'_>> = vec![
         ("WRITE", WRITE, 0, 4096, 4096, &[7; 4096]),
         ("READ of data", READ, 0, 4096, 4096, &[]),
         ("BLOCK_STATUS", BLOCK_STATUS, 0, 0, SIZE, &[]),

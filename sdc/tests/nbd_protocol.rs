@@ -157,7 +157,7 @@ async fn a_disconnect_finishes_what_runs_and_closes() {
 }
 
 #[tokio::test]
-async fn a_breach_closes_that_connection_only() {
+async fn a_protocol_violation_closes_that_connection_only() {
     let server = start(ServerLimits::default()).await;
     let mut good = connect(&server, false).await;
     let too_large = request(command::WRITE, 1, 0, (32 << 20) + 1);
@@ -183,7 +183,7 @@ async fn a_handshake_that_takes_too_long_is_closed() {
 }
 
 #[tokio::test]
-async fn connections_above_the_limit_are_closed_at_once_and_a_free_place_is_taken_again() {
+async fn connections_above_the_limit_are_closed_at_once_and_a_free_slot_is_reused() {
     let server = start(ServerLimits { max_connections: 1, ..ServerLimits::default() }).await;
     let mut first = connect(&server, false).await;
     let mut second = TcpStream::connect(server.address).await.unwrap();

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use authority::Authority;
-use pflex_common::tls::{self, Clients};
+use authority::TestCa;
+use pflex_common::tls::{self, ClientCertificates};
 use pflex_proto::ids::ByteCount;
 use pflex_sdc::block::MemoryExports;
 use pflex_sdc::nbd::{NbdServer, ServerLimits};
@@ -21,7 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 const SIZE: u64 = 64 << 20;
 
-async fn start(dir: &Path, clients: Clients) -> (u16, DropGuard) {
+async fn start(dir: &Path, clients: ClientCertificates) -> (u16, DropGuard) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let exports = Arc::new(MemoryExports::default().with("demo", ByteCount(SIZE), false));
@@ -46,13 +46,13 @@ fn uri(port: u16, certificates: &Path) -> String {
 async fn clients_with_a_certificate_are_served_and_others_are_not() {
     let dir = tempfile::tempdir().unwrap();
     let (server, client, stranger) = (dir.path().join("server"), dir.path().join("client"), dir.path().join("other"));
-    let authority = Authority::new();
+    let authority = TestCa::new();
     authority.sign(&server, "server");
     authority.sign(&client, "client");
     // This client trusts the server, but its certificate is from another CA.
-    Authority::new().sign(&stranger, "client");
+    TestCa::new().sign(&stranger, "client");
     std::fs::copy(client.join("ca-cert.pem"), stranger.join("ca-cert.pem")).unwrap();
-    let (port, _server) = start(&server, Clients::Verified).await;
+    let (port, _server) = start(&server, ClientCertificates::Required).await;
 
     let info = run("nbdinfo", &["--json", &uri(port, &client)]).await.unwrap();
     let info: serde_json::Value = serde_json::from_str(&info).unwrap();
@@ -100,18 +100,18 @@ async fn clients_with_a_certificate_are_served_and_others_are_not() {
 async fn without_verification_any_client_is_served_over_tls_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (server, client) = (dir.path().join("server"), dir.path().join("client"));
-    let authority = Authority::new();
+    let authority = TestCa::new();
     authority.sign(&server, "server");
     authority.sign(&client, "client");
     for name in ["client-cert.pem", "client-key.pem"] {
         std::fs::remove_file(client.join(name)).unwrap();
     }
-    let (port, guard) = start(&server, Clients::Anyone).await;
+    let (port, guard) = start(&server, ClientCertificates::NotRequested).await;
     let written = run("nbdinfo", &["--size", &uri(port, &client)]).await.unwrap();
     assert_eq!(written.trim(), SIZE.to_string());
     assert!(run("nbdinfo", &[&format!("nbd://localhost:{port}/demo")]).await.is_err());
     drop(guard);
-    let (port, _server) = start(&server, Clients::Verified).await;
+    let (port, _server) = start(&server, ClientCertificates::Required).await;
     assert!(run("nbdinfo", &[&uri(port, &client)]).await.is_err(), "it has no certificate");
 }
 
@@ -119,10 +119,10 @@ async fn without_verification_any_client_is_served_over_tls_alone() {
 async fn tls_1_2_is_accepted_beside_1_3_and_nothing_older() {
     let dir = tempfile::tempdir().unwrap();
     let (server, client) = (dir.path().join("server"), dir.path().join("client"));
-    let authority = Authority::new();
+    let authority = TestCa::new();
     authority.sign(&server, "server");
     authority.sign(&client, "client");
-    let (port, _server) = start(&server, Clients::Verified).await;
+    let (port, _server) = start(&server, ClientCertificates::Required).await;
     let image = format!("driver=nbd,host=localhost,port={port},export=demo,tls-creds=tls0");
     for (version, is_accepted) in [("1.3", true), ("1.2", true), ("1.1", false)] {
         let only = format!("priority=NORMAL:-VERS-ALL:+VERS-TLS{version}");

@@ -13,7 +13,7 @@ mod nbd;
 use std::process::Stdio;
 use std::time::Duration;
 
-use authority::Authority;
+use authority::TestCa;
 use fake_mdm::{FakeMdm, cluster_map, config, start_mdm};
 use fake_sds::FakeCluster;
 use pflex_common::net::{Endpoint, TlsContext};
@@ -55,14 +55,14 @@ impl Running {
 const WRITES_BETWEEN: u64 = 500;
 
 /// Writes with a qemu client while the SDC restarts `restarts` times, each time with requests in flight.
-async fn writes_go_on_through(restarts: u64, with_tls: bool) {
+async fn write_through_restarts(restarts: u64, with_tls: bool) {
     let cluster = FakeCluster::start(2, 1).await;
     let (mdm, endpoint) = start_mdm(&cluster).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(&endpoint, dir.path());
     let certificates = dir.path().join("certificates");
     if with_tls {
-        let authority = Authority::new();
+        let authority = TestCa::new();
         authority.sign(&certificates, "server");
         authority.sign(&certificates, "client");
         config.nbd_tls = Some(NbdTls { certificates: certificates.clone(), verify_clients: true });
@@ -112,17 +112,17 @@ async fn writes_go_on_through(restarts: u64, with_tls: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn qemu_writes_through_ten_orderly_restarts_without_an_error() {
-    writes_go_on_through(10, false).await;
+    write_through_restarts(10, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn qemu_writes_through_orderly_restarts_over_tls_without_an_error() {
-    writes_go_on_through(3, true).await;
+    write_through_restarts(3, true).await;
 }
 
 /// The SDC watches the map until its last request completes, because that request may need a new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_runs_at_the_end_is_finished_at_a_primary_that_takes_over_meanwhile() {
+async fn requests_in_flight_at_shutdown_survive_a_failover() {
     let mut cluster = FakeCluster::start(2, 1).await;
     let (mdm, endpoint) = start_mdm(&cluster).await;
     let dir = tempfile::tempdir().unwrap();

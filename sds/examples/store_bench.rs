@@ -71,7 +71,7 @@ impl Bench {
         print(name, start.elapsed(), &mut took);
         println!(
             "      {} journal groups, {} checkpoints",
-            after.groups - before.groups,
+            after.journal_groups - before.journal_groups,
             after.checkpoints - before.checkpoints
         );
         Ok(())
@@ -112,7 +112,7 @@ fn print(name: &str, elapsed: Duration, took: &mut [Duration]) {
 fn main() -> Result<()> {
     let parent = std::env::args().nth(1).map_or_else(std::env::temp_dir, PathBuf::from);
     let directory = tempfile::tempdir_in(parent)?;
-    let files = FileConfig::beside(&directory.path().join("device"));
+    let files = FileConfig::default_layout(&directory.path().join("device"));
     let meta = LocalDb::open(&directory.path().join("sds_local.db"), &[])?;
     let format =
         FormatConfig { cluster: CLUSTER, sds: SdsId(1), uuid: DeviceUuid(uuid::Uuid::new_v4()), journal_bytes: None };

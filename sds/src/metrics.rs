@@ -83,10 +83,10 @@ pub(crate) fn publish(server: &Arc<Server>) -> Observer {
         for device in devices.iter() {
             read(readings, device.own.device, &device.counters);
         }
-        let failed = devices.iter().filter(|device| device.counters.sick(now).is_some()).count();
-        readings.put(&DEVICES, [&"in_service"], whole(devices.len() - failed));
-        readings.put(&DEVICES, [&"out_of_service"], whole(failed));
-        readings.put(&DEVICES, [&"refused"], whole(server.refused().len()));
+        let failed = devices.iter().filter(|device| device.counters.failure_reason(now).is_some()).count();
+        readings.put(&DEVICES, [&"in_service"], saturating_i64(devices.len() - failed));
+        readings.put(&DEVICES, [&"out_of_service"], saturating_i64(failed));
+        readings.put(&DEVICES, [&"refused"], saturating_i64(server.refused().len()));
     })
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn publish(server: &Arc<Server>) -> Observer {
 fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters) {
     let id: &dyn fmt::Display = &device;
     let count = |counter: &AtomicU64| counter.load(Relaxed);
-    let level = |counter: &AtomicU64| whole(counter.load(Relaxed));
+    let level = |counter: &AtomicU64| saturating_i64(counter.load(Relaxed));
     let groups = |counter: &AtomicU32| i64::from(counter.load(Relaxed));
 
     readings.put(&IO_DURATION, [id, &"read"], counters.read_latency.snapshot());
@@ -118,9 +118,9 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     readings.put(&CHECKPOINT_BACKLOG, [id], level(&counters.checkpoint_backlog));
 
     readings.put(&GROUPS, [id, &"primary"], groups(&counters.pgs_primary));
-    readings.put(&GROUPS, [id, &"backup"], groups(&counters.pgs_backup));
+    readings.put(&GROUPS, [id, &"backup"], groups(&counters.pgs_secondary));
     readings.put(&GROUPS, [id, &"joining"], groups(&counters.pgs_joining));
-    readings.put(&GROUPS_STUCK, [id], groups(&counters.stuck_groups));
+    readings.put(&GROUPS_STUCK, [id], groups(&counters.stuck_pgs));
 
     readings.put(&RESYNC_SENT, [id], count(&counters.resync_sent_bytes));
     readings.put(&RESYNC_LEFT, [id], level(&counters.resync_left_bytes));
@@ -132,7 +132,7 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     readings.put(&CHUNKS_LOST, [id], level(&counters.unreadable_chunks));
 }
 
-fn whole(value: impl TryInto<i64>) -> i64 {
+fn saturating_i64(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_device_counts_is_published_as_its_series() {
+    fn device_counters_are_published_as_metrics() {
         let counters = Arc::new(DeviceCounters::default());
         let observer = observe({
             let counters = Arc::clone(&counters);
@@ -158,7 +158,7 @@ mod tests {
         counters.bad_tokens.store(5, Relaxed);
         counters.capacity_bytes.store(1 << 30, Relaxed);
         counters.used_bytes.store(1 << 20, Relaxed);
-        counters.pgs_backup.store(12, Relaxed);
+        counters.pgs_secondary.store(12, Relaxed);
         counters.resync_left_bytes.store(77, Relaxed);
         counters.scrub_mismatches.store(2, Relaxed);
         counters.checkpoints.store(9, Relaxed);

@@ -29,7 +29,7 @@ impl Payload {
     }
 
     /// Returns whether the checksums, if there are any, match the data.
-    pub fn is_sound(&self) -> bool {
+    pub fn checksums_match(&self) -> bool {
         self.checksums.is_empty()
             || (self.data.len() == self.checksums.len() * BLOCK_SIZE as usize
                 && self

@@ -4,7 +4,7 @@
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value as Json, json};
 
-use super::{Target, Tool, view::ViewArgs};
+use super::{CommandEnv, Target, view::ViewArgs};
 use crate::{
     console::Console,
     error::{Exit, Failure},
@@ -124,7 +124,7 @@ enum Encryption {
 
 impl Encryption {
     /// The value in the console's API.
-    const fn word(self) -> &'static str {
+    const fn api_name(self) -> &'static str {
         match self {
             Self::Starttls => "starttls",
             Self::Tls => "tls",
@@ -135,14 +135,14 @@ impl Encryption {
 
 impl Mail {
     /// Builds the request body for the console's API, prompting for the password if a user is given.
-    fn values(&self) -> Result<Json, Failure> {
+    fn to_json(&self) -> Result<Json, Failure> {
         let password = match (&self.user, &self.server) {
             (Some(user), Some(server)) if !user.is_empty() => self.password.ask(&format!("{user} at {server}"))?,
             _ => String::new(),
         };
         let fields = [
             ("server", self.server.as_deref()),
-            ("encryption", self.encryption.map(Encryption::word)),
+            ("encryption", self.encryption.map(Encryption::api_name)),
             ("from", self.from.as_deref()),
             ("to", self.to.as_deref()),
             ("user", self.user.as_deref()),
@@ -153,27 +153,29 @@ impl Mail {
     }
 }
 
-pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Result<(), Failure> {
-    let console = Console::of(tool.session()?, console, &tool.target)?;
+pub(super) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -> Result<(), Failure> {
+    let console = Console::resolve(env.session()?, console, &env.target)?;
     match verb {
         Verb::List { view } => {
-            let open =
-                async || Ok(Document::List("open alerts", records(alerts(&console).await?.iter().filter(is_open))));
-            view.show(tool, open).await
+            let open = async || {
+                Ok(Document::List("open alerts", records(fetch_alerts(&console).await?.iter().filter(is_open))))
+            };
+            view.show(env, open).await
         }
         Verb::Show { id, view } => {
-            view.show(tool, async || Ok(Document::One(record(&one(&alerts(&console).await?, id)?)))).await
+            view.show(env, async || Ok(Document::One(record(&find_alert(&fetch_alerts(&console).await?, id)?)))).await
         }
         Verb::History { limit, view } => {
-            let history =
-                async || Ok(Document::List("alerts", records(alerts(&console).await?.iter().take(limit as usize))));
-            view.show(tool, history).await
+            let history = async || {
+                Ok(Document::List("alerts", records(fetch_alerts(&console).await?.iter().take(limit as usize))))
+            };
+            view.show(env, history).await
         }
         Verb::Acknowledge { ids } => {
-            let known = alerts(&console).await?;
+            let known = fetch_alerts(&console).await?;
             // Check every id first, so that one bad id does not leave the others half acknowledged.
             for id in &ids {
-                if !is_open(&&one(&known, *id)?) {
+                if !is_open(&&find_alert(&known, *id)?) {
                     return Err(Failure::new(
                         Exit::Conflict,
                         format!("cannot acknowledge alert {id}: it is already resolved"),
@@ -186,7 +188,7 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
             }
             Ok(())
         }
-        Verb::Test => test(&console).await,
+        Verb::Test => send_test_notifications(&console).await,
         Verb::Webhook { url, format, off: _ } => {
             let given = url.unwrap_or_default();
             let url = text_file::secret(&given)?;
@@ -198,38 +200,38 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
             if let Some(format) = format {
                 values["format"] = json!(format);
             }
-            say(&console.post("set the webhook", "alerts/webhook", &values).await?);
+            print_result(&console.post("set the webhook", "alerts/webhook", &values).await?);
             Ok(())
         }
         Verb::Email(mail) => {
-            let (what, mut values) = ("set e-mail", mail.values()?);
+            let (what, mut values) = ("set e-mail", mail.to_json()?);
             let answer = match console.post(what, "alerts/email", &values).await {
                 // The console of release 0.3.0 has no default for `encryption`.
                 Err(failure) if failure.to_string().contains("`encryption` is missing") => {
-                    values["encryption"] = json!(Encryption::Starttls.word());
+                    values["encryption"] = json!(Encryption::Starttls.api_name());
                     console.post(what, "alerts/email", &values).await
                 }
                 answer => answer,
             };
-            say(&answer?);
+            print_result(&answer?);
             Ok(())
         }
     }
 }
 
 /// Prints the console's description of what it did.
-fn say(answer: &Json) {
+fn print_result(answer: &Json) {
     eprintln!("{}", answer["done"].as_str().unwrap_or_default());
 }
 
 /// Tests each configured notification channel. Fails if a test fails or no channel is configured.
-async fn test(console: &Console) -> Result<(), Failure> {
-    let (mut is_told, mut failed) = (false, None);
+async fn send_test_notifications(console: &Console) -> Result<(), Failure> {
+    let (mut was_sent, mut failed) = (false, None);
     for (what, path) in [("test the webhook", "alerts/test"), ("test e-mail", "alerts/test-email")] {
         match console.post(what, path, &json!({})).await {
-            Ok(said) => {
-                is_told = true;
-                say(&said);
+            Ok(reply) => {
+                was_sent = true;
+                print_result(&reply);
             }
             Err(failure) if failure.exit() == Exit::Conflict => {}
             // Still test the other channel.
@@ -238,13 +240,13 @@ async fn test(console: &Console) -> Result<(), Failure> {
     }
     match failed {
         Some(failure) => Err(failure),
-        None if is_told => Ok(()),
+        None if was_sent => Ok(()),
         None => Err(Failure::new(Exit::Conflict, "no notification channel is configured")
             .remedy("configure one with `pflex alert webhook` or `pflex alert email`")),
     }
 }
 
-async fn alerts(console: &Console) -> Result<Vec<Json>, Failure> {
+async fn fetch_alerts(console: &Console) -> Result<Vec<Json>, Failure> {
     let answer = console.get(LIST, "alerts").await?;
     let Json::Array(alerts) = answer else {
         return Err(Failure::new(
@@ -255,7 +257,7 @@ async fn alerts(console: &Console) -> Result<Vec<Json>, Failure> {
     Ok(alerts)
 }
 
-fn one(alerts: &[Json], id: u64) -> Result<Json, Failure> {
+fn find_alert(alerts: &[Json], id: u64) -> Result<Json, Failure> {
     let found = alerts.iter().find(|alert| alert["id"] == id).cloned();
     found.ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("alert {id} does not exist"))

@@ -7,7 +7,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use pflex_common::net::TlsContext;
 use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient};
 
-use super::{Target, names::all};
+use super::{Target, names::list_all};
 use crate::{
     client::{Freshness, Session, ask},
     error::Failure,
@@ -15,12 +15,12 @@ use crate::{
 };
 
 /// Overall timeout: enough for a healthy cluster, short enough for interactive use.
-const LIMIT: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 const STALE: Freshness = Freshness::Stale;
 
 /// The kind of object whose names are completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Of {
+pub(super) enum NameKind {
     Domains,
     Pools,
     FaultSets,
@@ -31,54 +31,56 @@ pub(super) enum Of {
     Schedules,
 }
 
-impl Of {
+impl NameKind {
     /// The completion candidates, for use in `#[arg(add = ...)]`.
     pub(super) fn candidates(self) -> ArgValueCandidates {
-        ArgValueCandidates::new(move || ask_for(self).into_iter().map(CompletionCandidate::new).collect::<Vec<_>>())
+        ArgValueCandidates::new(move || {
+            fetch_candidates(self).into_iter().map(CompletionCandidate::new).collect::<Vec<_>>()
+        })
     }
 }
 
-fn ask_for(of: Of) -> Vec<String> {
+fn fetch_candidates(of: NameKind) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let tls = TlsContext::plaintext();
     let (Ok(runtime), Ok(members)) = (runtime, target(std::env::args()).members(&tls)) else { return Vec::new() };
     let random = uuid::Uuid::new_v4();
-    let session = Session::with(members, LIMIT, Trace::new(random.as_u128(), random.as_u64_pair().0), &tls);
-    let answer = runtime.block_on(async { tokio::time::timeout(LIMIT, names(&session, of)).await });
+    let session = Session::for_members(members, TIMEOUT, Trace::new(random.as_u128(), random.as_u64_pair().0), &tls);
+    let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(&session, of)).await });
     answer.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-async fn names(session: &Session, of: Of) -> Result<Vec<String>, Failure> {
-    let (what, request) = ("complete", all(STALE));
+async fn names(session: &Session, of: NameKind) -> Result<Vec<String>, Failure> {
+    let (what, request) = ("complete", list_all(STALE));
     Ok(match of {
-        Of::Domains => {
+        NameKind::Domains => {
             let rows = ask!(session, what, STALE, AdminClient.list_domains(request))?.domains;
             rows.into_iter().map(|row| row.name).collect()
         }
-        Of::Pools => {
+        NameKind::Pools => {
             let rows = ask!(session, what, STALE, AdminClient.list_pools(request))?.pools;
             rows.into_iter().filter_map(|row| row.pool).map(|pool| pool.name).collect()
         }
-        Of::FaultSets => {
+        NameKind::FaultSets => {
             let rows = ask!(session, what, STALE, TopologyClient.list_fault_sets(request))?.fault_sets;
             rows.into_iter().map(|row| row.name).collect()
         }
-        Of::Servers => {
+        NameKind::Servers => {
             let rows = ask!(session, what, STALE, AdminClient.list_sds(request))?.sds;
             rows.into_iter().filter_map(|row| row.sds).map(|sds| sds.name).collect()
         }
-        Of::Clients => {
+        NameKind::Clients => {
             let rows = ask!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
             rows.into_iter().filter_map(|row| row.sdc).map(|sdc| sdc.name).collect()
         }
-        Of::Snapshots => {
+        NameKind::Snapshots => {
             super::snapshot::list(session, STALE, "", None).await?.into_iter().map(|row| row.name).collect()
         }
-        Of::Schedules => {
+        NameKind::Schedules => {
             let rows = ask!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
             rows.into_iter().map(|row| row.name).collect()
         }
-        Of::Volumes => {
+        NameKind::Volumes => {
             let rows = ask!(session, what, STALE, AdminClient.list_volumes(request))?.volumes;
             rows.into_iter().map(|volume| volume.name).collect()
         }
@@ -101,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cluster_on_the_line_is_the_one_that_is_asked() {
+    fn completion_queries_the_cluster_named_on_the_command_line() {
         let target = |line: &str| target(line.split(' ').map(ToOwned::to_owned));
         assert_eq!(target("pflex volume --mdm a:1 show d").mdm.as_deref(), Some("a:1"));
         assert_eq!(target("pflex --context=b volume show d").context.as_deref(), Some("b"));

@@ -43,7 +43,7 @@ pub(super) fn run(verb: Verb, options: &Options) -> Result<Exit, Failure> {
             let place = problem.line.map_or_else(|| file.clone(), |line| format!("{file}:{line}"));
             lines += &format!("{place}: {severity}: {problem}\n");
             let row = Record::new(place).hidden("file", &file).hidden("line", problem.line).hidden("key", &problem.key);
-            rows.push(row.hidden("severity", severity).hidden("message", &problem.what));
+            rows.push(row.hidden("severity", severity).hidden("message", &problem.message));
         }
         match role.filter(|_| problems.iter().all(|problem| problem.is_warning && !strict)) {
             Some(role) => lines += &format!("{file}: valid for `pflex {role}`\n"),

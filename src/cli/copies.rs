@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use pflex_proto::pb::{SetCopiesRequest, admin_client::AdminClient};
 
-use super::{Tool, doubling::look};
+use super::{CommandEnv, doubling::fetch_pool};
 use crate::{
     client::{Session, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
 };
 
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
@@ -26,29 +26,29 @@ pub(super) struct Args {
 }
 
 /// Reducing the count needs confirmation, like a deletion.
-pub(super) async fn run(tool: &Tool, session: &Session, name: &str, args: Args) -> Result<(), Failure> {
+pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: Args) -> Result<(), Failure> {
     let (Args { copies, wait, confirm }, started) = (args, Instant::now());
     let what = format!("set the copies of pool {name}");
-    let before = look(session, &what, name).await?.pool.unwrap_or_default().copies;
+    let before = fetch_pool(session, &what, name).await?.pool.unwrap_or_default().copies;
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
     let action = format!("change the copies of pool {name} from {before} to {copies}");
     let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
     let set = async |session: &Session| change!(session, &what, AdminClient.set_copies(request));
-    if confirmed(session, confirm, &action, name, set).await?.is_none() {
+    if run_confirmed(session, confirm, &action, name, set).await?.is_none() {
         return Ok(());
     }
     if copies > before {
         eprintln!("the new replicas are resyncing; follow the progress with `pflex rebuild list`");
     }
-    while wait && look(session, &what, name).await.map(|row| row.pgs_degraded + row.pgs_unavailable)? > 0 {
-        if tool.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
+    while wait && fetch_pool(session, &what, name).await.map(|row| row.pgs_degraded + row.pgs_unavailable)? > 0 {
+        if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
             return Err(Failure::new(
                 Exit::TimedOut,
                 format!("{what}: the count is changed, but not all replicas are in sync yet"),
             )
             .remedy("follow the progress with `pflex rebuild list`"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -10,15 +10,15 @@ use pflex_proto::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
+    CommandEnv, Target,
+    complete::NameKind,
     device_stats, drain,
-    names::{Names, all, one},
+    names::{Names, list_all, list_named},
     view::ViewArgs,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
 };
@@ -38,7 +38,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex device list --sds sds1")]
     List {
         /// Only devices of this server.
-        #[arg(long, value_name = "NAME", add = Of::Servers.candidates())]
+        #[arg(long, value_name = "NAME", add = NameKind::Servers.candidates())]
         sds: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
@@ -50,7 +50,7 @@ pub(super) enum Verb {
     )]
     Stats {
         /// Only devices of this server.
-        #[arg(long, value_name = "NAME", add = Of::Servers.candidates())]
+        #[arg(long, value_name = "NAME", add = NameKind::Servers.candidates())]
         sds: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
@@ -61,7 +61,7 @@ pub(super) enum Verb {
         /// The device id, as shown by `device list`.
         id: u32,
         /// The pool; it must be in the protection domain of the server.
-        #[arg(long, add = Of::Pools.candidates())]
+        #[arg(long, add = NameKind::Pools.candidates())]
         pool: String,
         /// Succeed if the device is already in that pool.
         #[arg(long)]
@@ -107,27 +107,27 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
-        Verb::List { sds, view } => list(tool, &session, sds, &view).await,
-        Verb::Stats { sds, view } => device_stats::show(tool, &session, sds, &view).await,
+        Verb::List { sds, view } => list(env, &session, sds, &view).await,
+        Verb::Stats { sds, view } => device_stats::show(env, &session, sds, &view).await,
         Verb::Add { id, pool, if_not_exists } => {
             let what = format!("add device {id} to pool {pool}");
             let request = AssignDeviceRequest { request: None, device_id: id, pool, if_not_exists };
             change!(session, &what, TopologyClient.assign_device(request))?;
-            tool.print(&Document::One(find(&session, id).await?))
+            env.print(&Document::One(find(&session, id).await?))
         }
         Verb::Drain { id, how } => {
-            drain::run(tool, &session, &drain::Object::Device(id), &how).await?;
-            tool.print(&Document::One(find(&session, id).await?))
+            drain::run(env, &session, &drain::DrainTarget::Device(id), &how).await?;
+            env.print(&Document::One(find(&session, id).await?))
         }
         Verb::Reset { id, as_it_is, confirm } => reset(&session, id, as_it_is, confirm).await,
         Verb::Remove { id, confirm } => {
             find(&session, id).await?;
             let (what, request) = (format!("remove device {id}"), RemoveDeviceRequest { request: None, device_id: id });
             let remove = async |session: &Session| change!(session, &what, TopologyClient.remove_device(request));
-            if confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
+            if run_confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
                 eprintln!("device {id} is removed");
             }
             Ok(())
@@ -138,27 +138,30 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 /// Resets a refused device, after showing what would be lost and asking for confirmation.
 async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("reset device {id}");
-    let look = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
-    let costs = change!(session, &what, RecoveryClient.reset_device(look))?;
-    eprintln!("server {} refuses {}: {}", costs.sds, costs.path, costs.refused);
-    let lost = match costs.needed.len() {
+    let preview = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
+    let impact = change!(session, &what, RecoveryClient.reset_device(preview))?;
+    eprintln!("server {} refuses {}: {}", impact.sds, impact.path, impact.refused);
+    let lost = match impact.needed.len() {
         0 => "no data is lost: every placement group on it is served by another replica".to_owned(),
         groups => format!(
             "{groups} placement groups have no other serving replica, and volumes {} have data in them",
-            costs.volumes.join(", ")
+            impact.volumes.join(", ")
         ),
     };
     let action = match as_it_is {
         true => {
-            format!("serve the older files of device {id} on server {} and lose all later writes ({lost})", costs.sds)
+            format!("serve the older files of device {id} on server {} and lose all later writes ({lost})", impact.sds)
         }
-        false => format!("permanently erase device {id} on server {} ({lost})", costs.sds),
+        false => format!("permanently erase device {id} on server {} ({lost})", impact.sds),
     };
     let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
     let reset = async |session: &Session| change!(session, &what, RecoveryClient.reset_device(request));
-    if confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
+    if run_confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
         let becomes = if as_it_is { "serves its older files" } else { "is reinitialized as empty" };
-        eprintln!("device {id} {becomes} once server {} applies the reset, within seconds if it is running", costs.sds);
+        eprintln!(
+            "device {id} {becomes} once server {} applies the reset, within seconds if it is running",
+            impact.sds
+        );
     }
     Ok(())
 }
@@ -167,7 +170,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
 async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     let fresh = Freshness::Linearizable;
     let pools = Names::pools(session, fresh).await?;
-    let reply = ask!(session, "list devices", fresh, AdminClient.list_sds(all(fresh)))?;
+    let reply = ask!(session, "list devices", fresh, AdminClient.list_sds(list_all(fresh)))?;
     let mut rows = reply.sds.iter().flat_map(|row| {
         let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
         row.devices.iter().map(move |device| (device, server))
@@ -179,11 +182,11 @@ async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     })
 }
 
-async fn list(tool: &Tool, session: &Session, sds: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
-    view.show(tool, async || {
+async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
+    view.show(env, async || {
         let fresh = view.freshness();
         let pools = Names::pools(session, fresh).await?;
-        let request = sds.as_ref().map_or_else(|| all(fresh), |name| one(fresh, name));
+        let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
         let reply = ask!(session, "list devices", fresh, AdminClient.list_sds(request))?;
         let mut records = Vec::new();
         for row in &reply.sds {
@@ -199,7 +202,7 @@ fn record(device: &Device, server: &str, pools: &Names) -> Record {
     Record::new(device.id)
         .column("id", "ID", device.id)
         .column("sds", "SDS", server)
-        .column("pool", "POOL", Some(device.pool_id).filter(|id| *id != 0).map(|id| pools.of(id)))
+        .column("pool", "POOL", Some(device.pool_id).filter(|id| *id != 0).map(|id| pools.name_of(id)))
         .column("path", "PATH", &device.path)
         .column("in_service", "IN SERVICE", device.alive)
         .column("draining", "DRAINING", device.draining_since_ms.is_some())

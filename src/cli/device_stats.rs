@@ -4,8 +4,8 @@ use pflex_common::net::TlsContext;
 use pflex_proto::pb::{DeviceStats, Latency, SdsRow, admin_client::AdminClient};
 
 use super::{
-    Tool,
-    names::{all, one},
+    CommandEnv,
+    names::{list_all, list_named},
     view::ViewArgs,
 };
 use crate::{
@@ -16,18 +16,23 @@ use crate::{
     units::format_size,
 };
 
-pub(super) async fn show(tool: &Tool, session: &Session, sds: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
-    view.show(tool, async || {
+pub(super) async fn show(
+    env: &CommandEnv,
+    session: &Session,
+    sds: Option<String>,
+    view: &ViewArgs,
+) -> Result<(), Failure> {
+    view.show(env, async || {
         let fresh = view.freshness();
-        let request = sds.as_ref().map_or_else(|| all(fresh), |name| one(fresh, name));
+        let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
         let rows = ask!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
-        let answers = futures::future::join_all(rows.iter().map(|row| of_server(row, session.tls()))).await;
+        let answers = futures::future::join_all(rows.iter().map(|row| server_records(row, session.tls()))).await;
         Ok(Document::List("devices", answers.into_iter().flatten().collect()))
     })
     .await
 }
 
-async fn of_server(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
+async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sds) = &row.sds else { return Vec::new() };
     let who = format!("server {}", sds.name);
     let Some(stats) = probe::for_table(&who, sds.addresses.as_ref(), tls, probe::server).await else {
@@ -86,7 +91,7 @@ mod tests {
     use crate::output::{Format, render};
 
     #[test]
-    fn what_a_server_says_becomes_a_row() {
+    fn device_stats_become_a_row() {
         let bucket = |most_us, count| LatencyBucket { most_us, count };
         let device = DeviceStats {
             device_id: 3,

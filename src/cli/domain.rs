@@ -4,10 +4,10 @@ use clap::Subcommand;
 use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, ListRequest, RenameKind, admin_client::AdminClient};
 
 use super::{
-    Target, Tool,
-    complete::Of,
+    CommandEnv, Target,
+    complete::NameKind,
     names::freshness,
-    object::{self, Kind},
+    object::{self, ObjectKind},
     view::ViewArgs,
 };
 use crate::{
@@ -45,7 +45,7 @@ pub(super) enum Verb {
     /// Show a protection domain.
     #[command(after_help = "Example:\n  pflex domain show default")]
     Show {
-        #[arg(add = Of::Domains.candidates())]
+        #[arg(add = NameKind::Domains.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -53,33 +53,33 @@ pub(super) enum Verb {
     /// Rename a protection domain.
     #[command(after_help = "Example:\n  pflex domain rename row-a row-b")]
     Rename {
-        #[arg(add = Of::Domains.candidates())]
+        #[arg(add = NameKind::Domains.candidates())]
         name: String,
         new_name: String,
     },
     /// Delete an empty protection domain.
     #[command(after_help = "Example:\n  pflex domain delete row-a --yes")]
     Delete {
-        #[arg(add = Of::Domains.candidates())]
+        #[arg(add = NameKind::Domains.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::Create { name, if_not_exists } => {
             let what = format!("create domain {name}");
             let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
             change!(session, &what, AdminClient.create_domain(request))?;
-            object::print::<Domains>(tool, &session, &name).await
+            object::print::<Domains>(env, &session, &name).await
         }
-        Verb::List { view } => object::list::<Domains>(tool, &session, &view).await,
-        Verb::Show { name, view } => object::show::<Domains>(tool, &session, &name, &view).await,
+        Verb::List { view } => object::list::<Domains>(env, &session, &view).await,
+        Verb::Show { name, view } => object::show::<Domains>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            object::rename::<Domains>(tool, &session, RenameKind::Domain, &name, &new_name).await
+            object::rename::<Domains>(env, &session, RenameKind::Domain, &name, &new_name).await
         }
         Verb::Delete { name, confirm } => object::remove::<Domains>(&session, &name, confirm).await,
     }
@@ -87,9 +87,9 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 
 struct Domains;
 
-impl Kind for Domains {
+impl ObjectKind for Domains {
     const NOUN: &'static str = "domain";
-    const NOUNS: &'static str = "domains";
+    const PLURAL: &'static str = "domains";
     const COMMAND: &'static str = "domain";
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {

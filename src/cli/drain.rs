@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest, topology_client::TopologyClient};
 
-use super::Tool;
+use super::CommandEnv;
 use crate::{
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure},
@@ -13,8 +13,8 @@ use crate::{
 };
 
 /// Default timeout of `--wait`: moving all replicas off a server takes hours.
-pub(super) const LONG: Duration = Duration::from_secs(24 * 3_600);
-const PAUSE: Duration = Duration::from_millis(500);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
@@ -28,12 +28,12 @@ pub(super) struct Args {
 
 /// The server or device to drain.
 #[derive(Debug)]
-pub(super) enum Object {
+pub(super) enum DrainTarget {
     Sds(String),
     Device(u32),
 }
 
-impl Object {
+impl DrainTarget {
     fn label(&self) -> String {
         match self {
             Self::Sds(name) => format!("server {name}"),
@@ -42,7 +42,7 @@ impl Object {
     }
 
     /// The `sds` and `device_id` fields of a request.
-    fn names(&self) -> (String, u32) {
+    fn request_fields(&self) -> (String, u32) {
         match self {
             Self::Sds(name) => (name.clone(), 0),
             Self::Device(id) => (String::new(), *id),
@@ -50,7 +50,7 @@ impl Object {
     }
 
     /// The command that removes the target once it is empty.
-    fn remove(&self) -> String {
+    fn remove_command(&self) -> String {
         match self {
             Self::Sds(name) => format!("`pflex sds remove {name}`"),
             Self::Device(id) => format!("`pflex device remove {id}`"),
@@ -58,8 +58,8 @@ impl Object {
     }
 }
 
-pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &Args) -> Result<(), Failure> {
-    let (label, (sds, device_id)) = (object.label(), object.names());
+pub(super) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarget, args: &Args) -> Result<(), Failure> {
+    let (label, (sds, device_id)) = (object.label(), object.request_fields());
     let what = format!("drain {label}");
     let request = DrainRequest { request: None, sds, device_id, cancel: args.cancel };
     let mut reply = change!(session, &what, TopologyClient.drain(request))?;
@@ -67,9 +67,9 @@ pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &
         eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
         return Ok(());
     }
-    let limit = tool.options.timeout.unwrap_or(LONG);
+    let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     let deadline = Instant::now() + limit;
-    let mut told = String::new();
+    let mut last_message = String::new();
     while args.wait && reply.copies_left > 0 {
         let missing = progress(&reply);
         if Instant::now() >= deadline {
@@ -78,12 +78,12 @@ pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &
                 Failure::new(Exit::TimedOut, why).remedy("the drain continues; follow it with `pflex rebuild list`")
             );
         }
-        if missing != told {
+        if missing != last_message {
             eprintln!("{label}: {missing}");
-            told = missing;
+            last_message = missing;
         }
-        tokio::time::sleep(PAUSE).await;
-        let (sds, device_id) = object.names();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (sds, device_id) = object.request_fields();
         let fresh = Freshness::Linearizable;
         reply =
             ask!(session, &what, fresh, TopologyClient.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
@@ -92,7 +92,7 @@ pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &
         }
     }
     match reply.copies_left {
-        0 => eprintln!("{label} is empty; remove it with {}", object.remove()),
+        0 => eprintln!("{label} is empty; remove it with {}", object.remove_command()),
         _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
     }
     Ok(())
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_says_how_much_and_what_for_it_waits() {
+    fn progress_shows_remaining_replicas_and_blockers() {
         let reply = DrainReply { draining: true, copies_left: 1, waits_for: Vec::new() };
         assert_eq!(progress(&reply), "1 replica left");
         let waits_for = vec!["2 replicas cannot move: their PGs are unavailable".to_owned()];

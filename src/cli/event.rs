@@ -4,7 +4,7 @@ use clap::{Subcommand, ValueEnum};
 use pflex_common::{clock::wall_ms, input::Since};
 use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
 
-use super::{Target, Tool, view::ViewArgs};
+use super::{CommandEnv, Target, view::ViewArgs};
 use crate::{
     client::ask,
     error::Failure,
@@ -54,10 +54,10 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let Verb::List { since, object, severity, limit, view } = verb;
-    view.show(tool, async || {
+    view.show(env, async || {
         let fresh = view.freshness();
         let request = ListEventsRequest {
             stale: fresh.is_stale(),

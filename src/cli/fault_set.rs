@@ -7,10 +7,10 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
+    CommandEnv, Target,
+    complete::NameKind,
     names::{Names, freshness},
-    object::{self, Kind},
+    object::{self, ObjectKind},
     view::ViewArgs,
 };
 use crate::{
@@ -36,7 +36,7 @@ pub(super) enum Verb {
     Create {
         name: String,
         /// Its protection domain [default: the only domain].
-        #[arg(long, add = Of::Domains.candidates())]
+        #[arg(long, add = NameKind::Domains.candidates())]
         domain: Option<String>,
         /// Succeed if the fault set already exists.
         #[arg(long)]
@@ -51,7 +51,7 @@ pub(super) enum Verb {
     /// Show a fault set.
     #[command(after_help = "Example:\n  pflex fault-set show rack1")]
     Show {
-        #[arg(add = Of::FaultSets.candidates())]
+        #[arg(add = NameKind::FaultSets.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -59,34 +59,34 @@ pub(super) enum Verb {
     /// Rename a fault set.
     #[command(after_help = "Example:\n  pflex fault-set rename rack1 rack-a")]
     Rename {
-        #[arg(add = Of::FaultSets.candidates())]
+        #[arg(add = NameKind::FaultSets.candidates())]
         name: String,
         new_name: String,
     },
     /// Delete a fault set that has no servers.
     #[command(after_help = "Example:\n  pflex fault-set delete rack1 --yes")]
     Delete {
-        #[arg(add = Of::FaultSets.candidates())]
+        #[arg(add = NameKind::FaultSets.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::Create { name, domain, if_not_exists } => {
             let what = format!("create fault set {name}");
             let domain = domain.unwrap_or_default();
             let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
             change!(session, &what, TopologyClient.create_fault_set(request))?;
-            object::print::<FaultSets>(tool, &session, &name).await
+            object::print::<FaultSets>(env, &session, &name).await
         }
-        Verb::List { view } => object::list::<FaultSets>(tool, &session, &view).await,
-        Verb::Show { name, view } => object::show::<FaultSets>(tool, &session, &name, &view).await,
+        Verb::List { view } => object::list::<FaultSets>(env, &session, &view).await,
+        Verb::Show { name, view } => object::show::<FaultSets>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            object::rename::<FaultSets>(tool, &session, RenameKind::FaultSet, &name, &new_name).await
+            object::rename::<FaultSets>(env, &session, RenameKind::FaultSet, &name, &new_name).await
         }
         Verb::Delete { name, confirm } => object::remove::<FaultSets>(&session, &name, confirm).await,
     }
@@ -94,9 +94,9 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 
 struct FaultSets;
 
-impl Kind for FaultSets {
+impl ObjectKind for FaultSets {
     const NOUN: &'static str = "fault set";
-    const NOUNS: &'static str = "fault sets";
+    const PLURAL: &'static str = "fault sets";
     const COMMAND: &'static str = "fault-set";
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
@@ -115,6 +115,6 @@ fn record(row: &FaultSetRow, domains: &Names) -> Record {
     Record::new(&row.name)
         .column("name", "NAME", &row.name)
         .wide("id", "ID", row.id)
-        .column("domain", "DOMAIN", domains.of(row.domain_id))
+        .column("domain", "DOMAIN", domains.name_of(row.domain_id))
         .column("sds", "SERVERS", row.sds.clone())
 }

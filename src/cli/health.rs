@@ -6,7 +6,7 @@ use pflex_proto::pb::{
     vitals_client::VitalsClient,
 };
 
-use super::{Target, Tool, view::ViewArgs, vitals};
+use super::{CommandEnv, Target, view::ViewArgs, vitals};
 use crate::{
     client::ask,
     error::{Exit, Failure},
@@ -43,12 +43,12 @@ enum Verb {
     },
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     if let Some(Verb::History { component, limit, view }) = args.verb {
-        let (kind, name) = component_of(component.as_deref().unwrap_or_default())?;
+        let (kind, name) = parse_component(component.as_deref().unwrap_or_default())?;
         return view
-            .show(tool, async || {
+            .show(env, async || {
                 let fresh = view.freshness();
                 let request = SamplesRequest { stale: fresh.is_stale(), limit, kind: kind.into(), name: name.clone() };
                 let reply = ask!(session, "show the history of health", fresh, VitalsClient.samples(request))?;
@@ -57,13 +57,14 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
                 }
                 let of_one = !name.is_empty();
                 let rows = reply.samples.iter();
-                let rows = rows.map(|sample| if of_one { heartbeats(sample) } else { sums(sample) });
+                let rows = rows
+                    .map(|sample| if of_one { heartbeat_sample_record(sample) } else { cluster_sample_record(sample) });
                 Ok(Document::List("samples", rows.collect()))
             })
             .await;
     }
     let view = args.view;
-    view.show(tool, async || {
+    view.show(env, async || {
         let fresh = view.freshness();
         let request = ClusterStatusRequest { stale: fresh.is_stale() };
         let status = ask!(session, "show health", fresh, ClusterClient.status(request))?;
@@ -73,7 +74,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
     .await
 }
 
-fn component_of(words: &[String]) -> Result<(ComponentKind, String), Failure> {
+fn parse_component(words: &[String]) -> Result<(ComponentKind, String), Failure> {
     let [kind, name] = words else { return Ok((ComponentKind::Unspecified, String::new())) };
     let kind = match kind.as_str() {
         "mdm" => ComponentKind::Mdm,
@@ -101,8 +102,8 @@ fn record(component: &Component, now_log_ms: u64) -> Record {
         .wide("id", "ID", component.id)
         .column("status", "STATUS", Value::state(&component.status))
         .column("for", "FOR", since)
-        .column("heard", "LAST SEEN", vitals::heard(component))
-        .column("losses", "FAILURES 1M/1H/1D", vitals::oscillation(component))
+        .column("heard", "LAST SEEN", vitals::last_seen(component))
+        .column("losses", "FAILURES 1M/1H/1D", vitals::format_failure_counts(component))
         .column("address", "ADDRESS", management)
         .column("version", "VERSION", &component.version)
         .wide("host", "HOST", component.host.clone().unwrap_or_default().host_name)
@@ -117,7 +118,7 @@ fn record(component: &Component, now_log_ms: u64) -> Record {
         .hidden("kept_out_until_log_ms", Some(component.kept_out_until_log_ms).filter(|until| *until != 0))
 }
 
-fn sums(sample: &Sample) -> Record {
+fn cluster_sample_record(sample: &Sample) -> Record {
     let metric = |name: &str| sample.metrics.iter().find(|metric| metric.name == name).map_or(0, |metric| metric.value);
     let all = sample
         .metrics
@@ -138,7 +139,7 @@ fn sums(sample: &Sample) -> Record {
         .hidden("metrics", Value::List(all.collect()))
 }
 
-fn heartbeats(sample: &Sample) -> Record {
+fn heartbeat_sample_record(sample: &Sample) -> Record {
     let found = sample.heartbeats;
     Record::new(sample.revision)
         .column("at", "AT", Value::Time(sample.at_ms))
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_component_is_named_by_its_kind_and_name() {
-        let words = |words: &[&str]| component_of(&words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>());
+        let words = |words: &[&str]| parse_component(&words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>());
         assert_eq!(words(&["sds", "a"]).unwrap(), (ComponentKind::Sds, "a".to_owned()));
         assert_eq!(words(&[]).unwrap().1, "");
         assert_eq!(words(&["volume", "a"]).unwrap_err().exit(), Exit::Usage);

@@ -6,14 +6,14 @@ use clap::Subcommand;
 use pflex_proto::pb::{CreateKeyRequest, DeleteKeyRequest, KeyRow, ListKeysRequest, users_client::UsersClient};
 
 use super::{
-    Target, Tool,
-    names::only,
-    user::{RoleArg, role_word},
+    CommandEnv, Target,
+    names::expect_one,
+    user::{RoleArg, role_name},
     view::ViewArgs,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
     output::{Document, Record, Value},
     units::{format_duration, parse_duration},
@@ -65,22 +65,23 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let fresh = Freshness::Linearizable;
     match verb {
         Verb::Create { name, role, valid, if_not_exists } => {
             if if_not_exists && let Some(key) = rows(&session, fresh).await?.iter().find(|key| key.name == name) {
-                return tool.print(&Document::One(record(key)));
+                return env.print(&Document::One(record(key)));
             }
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-            let request = CreateKeyRequest { request: None, name: name.clone(), role: role.message().into(), valid_ms };
+            let request =
+                CreateKeyRequest { request: None, name: name.clone(), role: role.to_proto().into(), valid_ms };
             let key = change!(session, &format!("create key {name}"), UsersClient.create_key(request))?.key;
             // `-o name` prints only the key, for use in a shell variable.
-            tool.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
+            env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
         }
         Verb::List { view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let keys = rows(&session, view.freshness()).await?;
                 Ok(Document::List("keys", keys.iter().map(record).collect()))
             })
@@ -88,11 +89,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Delete { name, confirm: args } => {
             let found = rows(&session, fresh).await?.into_iter().filter(|key| key.name == name);
-            only(found.collect(), "key", &name)?;
+            expect_one(found.collect(), "key", &name)?;
             let (what, request) =
                 (format!("delete key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
             let delete = async |session: &Session| change!(session, &what, UsersClient.delete_key(request));
-            if confirmed(&session, args, &format!("remove key {name}"), &name, delete).await?.is_some() {
+            if run_confirmed(&session, args, &format!("remove key {name}"), &name, delete).await?.is_some() {
                 eprintln!("key {name} is deleted");
             }
             Ok(())
@@ -112,7 +113,7 @@ fn record(key: &KeyRow) -> Record {
     };
     Record::new(&key.name)
         .column("name", "NAME", &key.name)
-        .column("role", "ROLE", role_word(key.role))
+        .column("role", "ROLE", role_name(key.role))
         .column("user", "CREATED BY", &key.user)
         .column("valid", "VALID FOR", left)
         .hidden("valid_ms", key.valid_ms)

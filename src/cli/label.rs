@@ -7,7 +7,7 @@ use pflex_proto::pb::{
     EntityKind, ListPropertiesRequest, PropertiesRow, SetLabelsRequest, properties_client::PropertiesClient,
 };
 
-use super::{Target, Tool, view::ViewArgs};
+use super::{CommandEnv, Target, view::ViewArgs};
 use crate::{
     client::{Freshness, Session, ask, change},
     error::Failure,
@@ -81,8 +81,8 @@ impl From<Kind> for EntityKind {
     }
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let (kind, name, labels): (EntityKind, _, _) = match verb {
         Verb::Set { kind, name, labels } => (kind.into(), name, labels.into_iter().collect()),
         Verb::Unset { kind, name, keys } => {
@@ -90,13 +90,13 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::List { kind, name, view } => {
             let (kind, name) = (kind.map(Into::into).unwrap_or_default(), name.unwrap_or_default());
-            return view.show(tool, async || list(&session, view.freshness(), kind, &name).await).await;
+            return view.show(env, async || list(&session, view.freshness(), kind, &name).await).await;
         }
     };
-    let what = format!("label {} {name}", kind.word());
+    let what = format!("label {} {name}", kind.label());
     let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.clone(), labels };
     change!(session, &what, PropertiesClient.set_labels(request))?;
-    tool.print(&list(&session, Freshness::Linearizable, kind, &name).await?)
+    env.print(&list(&session, Freshness::Linearizable, kind, &name).await?)
 }
 
 async fn list(session: &Session, fresh: Freshness, kind: EntityKind, name: &str) -> Result<Document, Failure> {
@@ -108,7 +108,7 @@ async fn list(session: &Session, fresh: Freshness, kind: EntityKind, name: &str)
 fn records(row: &PropertiesRow) -> impl Iterator<Item = Record> {
     row.labels.iter().collect::<BTreeMap<_, _>>().into_iter().map(|(key, value)| {
         Record::new(key)
-            .column("kind", "KIND", row.kind().word())
+            .column("kind", "KIND", row.kind().label())
             .column("name", "NAME", &row.name)
             .wide("id", "ID", row.id)
             .column("key", "KEY", key)

@@ -2,7 +2,7 @@
 
 use pflex_proto::pb::{Limit, LimitsRequest, insight_client::InsightClient};
 
-use super::{Target, Tool, view::ViewArgs};
+use super::{CommandEnv, Target, view::ViewArgs};
 use crate::{
     client::ask,
     error::Failure,
@@ -18,10 +18,10 @@ pub(super) struct Args {
     view: ViewArgs,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let view = args.view;
-    view.show(tool, async || {
+    view.show(env, async || {
         let fresh = view.freshness();
         let request = LimitsRequest { stale: fresh.is_stale() };
         let reply = ask!(session, "list limits", fresh, InsightClient.limits(request))?;

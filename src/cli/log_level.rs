@@ -12,7 +12,7 @@ use pflex_proto::pb::{
     log_filters_client::LogFiltersClient, process_client::ProcessClient,
 };
 
-use super::{Target, Tool, names::all};
+use super::{CommandEnv, Target, names::list_all};
 use crate::{
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Timeout for one process; all are queried concurrently.
-const LIMIT: Duration = Duration::from_secs(2);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Processes are listed with stale reads, so that the command also works without a leader.
 const STALE: Freshness = Freshness::Stale;
 
@@ -54,8 +54,8 @@ struct Process {
     address: String,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let mut processes = processes(&session).await?;
     if let Some(name) = &args.of {
         processes.retain(|process| process.name == *name);
@@ -66,7 +66,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
     }
     let filter = if args.reset { Some(String::new()) } else { args.filter };
     let answers =
-        future::join_all(processes.iter().map(|process| ask_process(process, &session, filter.as_deref()))).await;
+        future::join_all(processes.iter().map(|process| request_filter(process, &session, filter.as_deref()))).await;
     // A rejected filter fails the command, since every process would reject it. An unreachable process gets a row with
     // the error.
     let mut rows = Vec::new();
@@ -80,11 +80,11 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
         let row = Record::new(&process.name).column("process", "PROCESS", &process.name);
         rows.push(row.column("filter", "FILTER", filter).column("why", "PROBLEM", why));
     }
-    tool.print(&Document::List("processes", rows))
+    env.print(&Document::List("processes", rows))
 }
 
 async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
-    let members = super::cluster::fetch(session, STALE).await?.members;
+    let members = super::cluster::fetch_status(session, STALE).await?.members;
     let process = |kind, name: String, addresses: Option<Addresses>, port: fn(Addresses) -> String| Process {
         kind,
         name,
@@ -93,12 +93,12 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
     let mdms = members
         .into_iter()
         .map(|mdm| process(ComponentKind::Mdm, format!("mdm{}", mdm.id), mdm.addresses, |at| at.api));
-    let servers = ask!(session, "list servers", STALE, AdminClient.list_sds(all(STALE)))?.sds;
+    let servers = ask!(session, "list servers", STALE, AdminClient.list_sds(list_all(STALE)))?.sds;
     let servers = servers
         .into_iter()
         .filter_map(|row| row.sds)
         .map(|sds| process(ComponentKind::Sds, sds.name, sds.addresses, |at| at.control));
-    let clients = ask!(session, "list clients", STALE, AdminClient.list_sdcs(all(STALE)))?.sdcs;
+    let clients = ask!(session, "list clients", STALE, AdminClient.list_sdcs(list_all(STALE)))?.sdcs;
     let clients = clients
         .into_iter()
         .filter_map(|row| row.sdc)
@@ -107,7 +107,7 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
 }
 
 /// Returns the filter of a process, after changing it to `filter` if that is given.
-async fn ask_process(process: &Process, session: &Session, filter: Option<&str>) -> Result<String, Failure> {
+async fn request_filter(process: &Process, session: &Session, filter: Option<&str>) -> Result<String, Failure> {
     let what = format!("query {}", process.name);
     let request = ProcessLogFilterRequest {
         kind: process.kind.into(),
@@ -122,15 +122,15 @@ async fn ask_process(process: &Process, session: &Session, filter: Option<&str>)
     let not_forwarded = match forwarded {
         Ok(reply) if reply.unreachable.is_empty() => return Ok(reply.filter),
         Ok(reply) => Failure::new(Exit::Unreachable, format!("{what}: {}", reply.unreachable)),
-        Err(failure) if failure.is_of_an_unknown_method() => return ask_directly(process, session, filter).await,
+        Err(failure) if failure.is_unimplemented() => return request_filter_directly(process, session, filter).await,
         Err(failure) if matches!(failure.exit(), Exit::Usage | Exit::NotAllowed) => return Err(failure),
         Err(failure) => failure,
     };
-    let answer = ask_directly(process, session, filter).await;
+    let answer = request_filter_directly(process, session, filter).await;
     answer.map_err(|failure| if failure.exit() == Exit::Usage { failure } else { not_forwarded })
 }
 
-async fn ask_directly(
+async fn request_filter_directly(
     Process { name, address, .. }: &Process,
     session: &Session,
     filter: Option<&str>,
@@ -140,7 +140,7 @@ async fn ask_directly(
     let endpoint = endpoint.map_err(|_| Failure::new(Exit::Unreachable, format!("{what}: it has not registered")))?;
     let mut client = ProcessClient::new(endpoint.channel(session.tls()));
     let request = LogFilterRequest { filter: filter.map(ToOwned::to_owned), requested_by: String::new() };
-    match tokio::time::timeout(LIMIT, client.log_filter(session.trace().carry(request))).await {
+    match tokio::time::timeout(PROCESS_TIMEOUT, client.log_filter(session.trace().attach(request))).await {
         Ok(answer) => answer.map(|reply| reply.into_inner().filter).map_err(|status| Failure::status(what, status)),
         Err(_) => Err(Failure::new(Exit::TimedOut, format!("{what}: no answer from {address}"))),
     }

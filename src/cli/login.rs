@@ -3,7 +3,7 @@
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{LoginRequest, LogoutRequest, WhoAmIReply, WhoAmIRequest, users_client::UsersClient};
 
-use super::{Target, Tool, user::role_word};
+use super::{CommandEnv, Target, user::role_name};
 use crate::{
     client::{Freshness, ask},
     error::{Exit, Failure},
@@ -45,8 +45,8 @@ pub(super) struct WhoamiArgs {
     pub(super) target: Target,
 }
 
-pub(super) async fn login(args: LoginArgs, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let here = || std::env::var("USER").ok().filter(|user| !user.is_empty());
     let user = args
         .user
@@ -55,18 +55,18 @@ pub(super) async fn login(args: LoginArgs, tool: &Tool) -> Result<(), Failure> {
     let password = args.password.ask(&user)?;
     // Bypasses `ask!`, which would send the credentials of the previous login.
     let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
-    let reply = session.mdm().read(session.patience(), |connection| {
+    let reply = session.mdm().read(session.call_timeouts(), |connection| {
         let request = request.clone();
         async move { UsersClient::new(connection).login(request).await }
     });
     let reply = reply.await.map_err(|error| failure(&format!("log in as {user}"), error))?;
-    logins::keep(Login::new(&reply, session.mdm().members()))?;
-    eprintln!("logged in as {}, {}", reply.user, role_word(reply.role));
+    logins::store(Login::new(&reply, session.mdm().members()))?;
+    eprintln!("logged in as {}, {}", reply.user, role_name(reply.role));
     Ok(())
 }
 
-pub(super) async fn logout(args: LogoutArgs, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let members = session.mdm().members();
     let Some(login) = logins::find(&members)? else {
         return Err(Failure::new(Exit::NotFound, "you are not logged in to this cluster"));
@@ -81,15 +81,15 @@ pub(super) async fn logout(args: LogoutArgs, tool: &Tool) -> Result<(), Failure>
     Ok(())
 }
 
-pub(super) async fn whoami(tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let reply =
         ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
     let WhoAmIReply { name, role, access_ms, open } = reply;
-    tool.print(&Document::One(
+    env.print(&Document::One(
         Record::new(&name)
             .column("name", "NAME", &name)
-            .column("role", "ROLE", role_word(role))
+            .column("role", "ROLE", role_name(role))
             .column("cluster_open", "CLUSTER OPEN", open)
             .hidden("access_ms", access_ms),
     ))

@@ -10,10 +10,10 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Tool,
-    complete::Of,
+    CommandEnv,
+    complete::NameKind,
     drain,
-    names::{one, only},
+    names::{expect_one, list_named},
 };
 use crate::{
     client::{Freshness, Session, ask, change},
@@ -22,8 +22,8 @@ use crate::{
 };
 
 /// Default timeout of `--wait`: enough for the replicas of a busy server to resync.
-const LONG: Duration = Duration::from_secs(600);
-const PAUSE: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand, Debug)]
 #[command(arg_required_else_help = true)]
@@ -40,7 +40,7 @@ pub(super) enum Verb {
                       pflex sds maintenance enter sds1 --protected --wait"
     )]
     Enter {
-        #[arg(add = Of::Servers.candidates())]
+        #[arg(add = NameKind::Servers.candidates())]
         name: String,
         /// Wait until the server can be stopped [default limit: 10m; 24h with --protected].
         #[arg(long)]
@@ -52,7 +52,7 @@ pub(super) enum Verb {
     /// End maintenance. If the server is still down, it is treated as failed from now on.
     #[command(after_help = "Example:\n  pflex sds maintenance exit sds1 --wait")]
     Exit {
-        #[arg(add = Of::Servers.candidates())]
+        #[arg(add = NameKind::Servers.candidates())]
         name: String,
         /// Wait until the server is active and its replicas are in sync [default limit: 10m].
         #[arg(long)]
@@ -61,13 +61,13 @@ pub(super) enum Verb {
 }
 
 /// Enters or exits maintenance, and returns the server's name.
-pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<String, Failure> {
-    let deadline = Instant::now() + tool.options.timeout.unwrap_or(LONG);
+pub(super) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Result<String, Failure> {
+    let deadline = Instant::now() + env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     match verb {
-        Verb::Enter { name, wait, protected: true } => protected(tool, session, name, wait).await,
+        Verb::Enter { name, wait, protected: true } => enter_protected(env, session, name, wait).await,
         Verb::Enter { name, wait, protected: false } => {
             let what = format!("enter maintenance of server {name}");
-            let mut told = false;
+            let mut reported = false;
             loop {
                 let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
                 match change!(session, &what, TopologyClient.enter_maintenance(request)) {
@@ -77,10 +77,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<St
                         if Instant::now() >= deadline {
                             return Err(refusal);
                         }
-                        if !std::mem::replace(&mut told, true) {
+                        if !std::mem::replace(&mut reported, true) {
                             eprintln!("waiting: {refusal}");
                         }
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Err(failure) => return Err(failure),
                 }
@@ -92,14 +92,14 @@ pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<St
             let what = format!("exit maintenance of server {name}");
             let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
             change!(session, &what, TopologyClient.exit_maintenance(request))?;
-            while let Some(missing) = if wait { missing(session, &what, &name).await? } else { None } {
+            while let Some(missing) = if wait { not_ready_reason(session, &what, &name).await? } else { None } {
                 if Instant::now() >= deadline {
-                    let limit = format_duration(tool.options.timeout.unwrap_or(LONG));
+                    let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
                     let why = format!("{what}: maintenance has ended, but after {limit} {missing}");
                     return Err(Failure::new(Exit::TimedOut, why)
                         .remedy("see `pflex why sds NAME`, or give a longer --timeout"));
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(name)
         }
@@ -107,7 +107,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<St
 }
 
 /// Enters protected maintenance, which moves all replicas off the server and takes as long as a drain.
-async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> Result<String, Failure> {
+async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait: bool) -> Result<String, Failure> {
     let what = format!("enter protected maintenance of server {name}");
     let request = MaintenanceRequest { request: None, sds: name.clone(), protected: true };
     let reply = change!(session, &what, TopologyClient.enter_maintenance(request))?;
@@ -118,14 +118,15 @@ async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> 
                  it is in maintenance"
         );
     }
-    let limit = tool.options.timeout.unwrap_or(drain::LONG);
+    let limit = env.options.timeout.unwrap_or(drain::WAIT_TIMEOUT);
     let deadline = Instant::now() + limit;
-    let mut told = String::new();
+    let mut reported = String::new();
     while wait && !entered {
         let fresh = Freshness::Linearizable;
         let progress = ShowDrainRequest { stale: false, sds: name.clone(), device_id: 0 };
         let progress = ask!(session, &what, fresh, TopologyClient.show_drain(progress))?;
-        let row = only(ask!(session, &what, fresh, AdminClient.list_sds(one(fresh, &name)))?.sds, "sds", &name)?;
+        let row =
+            expect_one(ask!(session, &what, fresh, AdminClient.list_sds(list_named(fresh, &name)))?.sds, "sds", &name)?;
         let sds = row.sds.unwrap_or_default();
         (entered, left) = (sds.maintenance_since_ms.is_some(), progress.copies_left);
         if !entered && sds.protected_since_ms.is_none() {
@@ -133,9 +134,9 @@ async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> 
             return Err(Failure::new(Exit::Conflict, why).remedy("run the command again to restart it"));
         }
         let words = drain::progress(&progress);
-        if !entered && left > 0 && told != words {
+        if !entered && left > 0 && reported != words {
             eprintln!("{words}");
-            told.clone_from(&words);
+            reported.clone_from(&words);
         }
         if !entered && Instant::now() >= deadline {
             let why = format!("{what}: timed out after {}: {words}", format_duration(limit));
@@ -144,7 +145,7 @@ async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> 
                      maintenance exit NAME`",
             ));
         }
-        tokio::time::sleep(if entered { Duration::ZERO } else { PAUSE }).await;
+        tokio::time::sleep(if entered { Duration::ZERO } else { POLL_INTERVAL }).await;
     }
     if entered {
         eprintln!("server {name} is in maintenance and may be stopped: all its replicas have moved to other servers");
@@ -153,9 +154,9 @@ async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> 
 }
 
 /// Why the server is not fully back in service; `None` once it is active and its replicas are in sync.
-async fn missing(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
+async fn not_ready_reason(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
-    let row = only(ask!(session, what, fresh, AdminClient.list_sds(one(fresh, name)))?.sds, "sds", name)?;
+    let row = expect_one(ask!(session, what, fresh, AdminClient.list_sds(list_named(fresh, name)))?.sds, "sds", name)?;
     Ok(if !row.sds.is_some_and(|sds| sds.alive) {
         Some("the server is down".to_owned())
     } else if let Some(device) = row.devices.iter().find(|device| !device.alive) {

@@ -215,9 +215,9 @@ pub(crate) fn main() -> ExitCode {
 
 fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
     let Cli { options, target: top, command } = cli;
-    let tool = |target: Target| Tool {
+    let env = |target: Target| CommandEnv {
         options: options.clone(),
-        target: top.clone().under(target),
+        target: top.clone().merge(target),
         trace,
         tls: TlsContext::plaintext(),
     };
@@ -232,73 +232,69 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Setup(verb) => done(setup::run(verb, &options)),
         Command::Config(verb) => config::run(verb, &options),
         Command::SupportBundle(args) => {
-            done(tool(args.target.clone()).block_on(async |tool| bundle::run(args, tool).await))
+            done(env(args.target.clone()).block_on(async |env| bundle::run(args, env).await))
         }
         Command::Sds(args) => match args.verb {
-            Some(verb) => done(tool(args.target).block_on(async |tool| sds::run(verb, tool).await)),
+            Some(verb) => done(env(args.target).block_on(async |env| sds::run(verb, env).await)),
             None => done(daemon::sds(args.daemon, args.target)),
         },
         Command::Sdc(args) => match args.verb {
-            Some(verb) => done(tool(args.target).block_on(async |tool| sdc::run(verb, tool).await)),
+            Some(verb) => done(env(args.target).block_on(async |env| sdc::run(verb, env).await)),
             None => done(daemon::sdc(args.daemon, args.target)),
         },
-        Command::Status(args) => tool(args.target.clone()).block_on(async |tool| status::run(args, tool).await),
-        Command::Cluster(args) => done(tool(args.target).block_on(async |tool| cluster::run(args.verb, tool).await)),
-        Command::Domain(args) => done(tool(args.target).block_on(async |tool| domain::run(args.verb, tool).await)),
-        Command::Pool(args) => done(tool(args.target).block_on(async |tool| pool::run(args.verb, tool).await)),
-        Command::FaultSet(args) => done(tool(args.target).block_on(async |tool| fault_set::run(args.verb, tool).await)),
-        Command::Pg(args) => done(tool(args.target).block_on(async |tool| pg::run(args.verb, tool).await)),
-        Command::Device(args) => done(tool(args.target).block_on(async |tool| device::run(args.verb, tool).await)),
-        Command::Volume(args) => done(tool(args.target).block_on(async |tool| volume::run(args.verb, tool).await)),
-        Command::Snapshot(args) => done(tool(args.target).block_on(async |tool| snapshot::run(args.verb, tool).await)),
-        Command::Schedule(args) => done(tool(args.target).block_on(async |tool| schedule::run(args.verb, tool).await)),
-        Command::Rebuild(args) => done(tool(args.target).block_on(async |tool| rebuild::run(args.verb, tool).await)),
-        Command::Label(args) => done(tool(args.target).block_on(async |tool| label::run(args.verb, tool).await)),
-        Command::Token(args) => done(tool(args.target).block_on(async |tool| token::run(args.verb, tool).await)),
-        Command::Event(args) => done(tool(args.target).block_on(async |tool| event::run(args.verb, tool).await)),
+        Command::Status(args) => env(args.target.clone()).block_on(async |env| status::run(args, env).await),
+        Command::Cluster(args) => done(env(args.target).block_on(async |env| cluster::run(args.verb, env).await)),
+        Command::Domain(args) => done(env(args.target).block_on(async |env| domain::run(args.verb, env).await)),
+        Command::Pool(args) => done(env(args.target).block_on(async |env| pool::run(args.verb, env).await)),
+        Command::FaultSet(args) => done(env(args.target).block_on(async |env| fault_set::run(args.verb, env).await)),
+        Command::Pg(args) => done(env(args.target).block_on(async |env| pg::run(args.verb, env).await)),
+        Command::Device(args) => done(env(args.target).block_on(async |env| device::run(args.verb, env).await)),
+        Command::Volume(args) => done(env(args.target).block_on(async |env| volume::run(args.verb, env).await)),
+        Command::Snapshot(args) => done(env(args.target).block_on(async |env| snapshot::run(args.verb, env).await)),
+        Command::Schedule(args) => done(env(args.target).block_on(async |env| schedule::run(args.verb, env).await)),
+        Command::Rebuild(args) => done(env(args.target).block_on(async |env| rebuild::run(args.verb, env).await)),
+        Command::Label(args) => done(env(args.target).block_on(async |env| label::run(args.verb, env).await)),
+        Command::Token(args) => done(env(args.target).block_on(async |env| token::run(args.verb, env).await)),
+        Command::Event(args) => done(env(args.target).block_on(async |env| event::run(args.verb, env).await)),
         Command::Alert(args) => {
-            done(tool(args.target).block_on(async |tool| alert::run(args.verb, args.console, tool).await))
+            done(env(args.target).block_on(async |env| alert::run(args.verb, args.console, env).await))
         }
-        Command::Why(args) => done(tool(args.target.clone()).block_on(async |tool| why::run(args, tool).await)),
-        Command::Limits(args) => done(tool(args.target.clone()).block_on(async |tool| limits::run(args, tool).await)),
-        Command::LogLevel(args) => {
-            done(tool(args.target.clone()).block_on(async |tool| log_level::run(args, tool).await))
-        }
-        Command::Settings(args) => done(tool(args.target).block_on(async |tool| settings::run(args.verb, tool).await)),
-        Command::Topology(args) => {
-            done(tool(args.target.clone()).block_on(async |tool| topology::run(args, tool).await))
-        }
-        Command::Login(args) => done(tool(args.target.clone()).block_on(async |tool| login::login(args, tool).await)),
-        Command::Logout(args) => done(tool(args.target.clone()).block_on(async |tool| login::logout(args, tool).await)),
-        Command::Whoami(args) => done(tool(args.target).block_on(async |tool| login::whoami(tool).await)),
-        Command::User(args) => done(tool(args.target).block_on(async |tool| user::run(args.verb, tool).await)),
-        Command::Key(args) => done(tool(args.target).block_on(async |tool| key::run(args.verb, tool).await)),
-        Command::Health(args) => done(tool(args.target.clone()).block_on(async |tool| health::run(args, tool).await)),
+        Command::Why(args) => done(env(args.target.clone()).block_on(async |env| why::run(args, env).await)),
+        Command::Limits(args) => done(env(args.target.clone()).block_on(async |env| limits::run(args, env).await)),
+        Command::LogLevel(args) => done(env(args.target.clone()).block_on(async |env| log_level::run(args, env).await)),
+        Command::Settings(args) => done(env(args.target).block_on(async |env| settings::run(args.verb, env).await)),
+        Command::Topology(args) => done(env(args.target.clone()).block_on(async |env| topology::run(args, env).await)),
+        Command::Login(args) => done(env(args.target.clone()).block_on(async |env| login::login(args, env).await)),
+        Command::Logout(args) => done(env(args.target.clone()).block_on(async |env| login::logout(args, env).await)),
+        Command::Whoami(args) => done(env(args.target).block_on(async |env| login::whoami(env).await)),
+        Command::User(args) => done(env(args.target).block_on(async |env| user::run(args.verb, env).await)),
+        Command::Key(args) => done(env(args.target).block_on(async |env| key::run(args.verb, env).await)),
+        Command::Health(args) => done(env(args.target.clone()).block_on(async |env| health::run(args, env).await)),
     }
 }
 
 /// What every command needs: the global options, the target cluster and the trace id.
-pub(crate) struct Tool {
+pub(crate) struct CommandEnv {
     options: Options,
     target: Target,
     trace: Trace,
-    /// Shared by all sessions of the command. [`Tool::session`] loads the cluster's CA into it.
+    /// Shared by all sessions of the command. [`CommandEnv::session`] loads the cluster's CA into it.
     tls: TlsContext,
 }
 
-impl Tool {
+impl CommandEnv {
     /// Runs a command on its own single-threaded runtime; commands mostly wait for IO.
     fn block_on<T>(self, verb: impl AsyncFnOnce(&Self) -> Result<T, Failure>) -> Result<T, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| Failure::io("start the runtime", error))?;
-        let outcome = self.trace.of(Cli::command, || runtime.block_on(verb(&self)));
+        let outcome = self.trace.run_traced(Cli::command, || runtime.block_on(verb(&self)));
         // An interrupted transfer may leave a thread that blocks on a pipe, and dropping the runtime would wait for it.
         runtime.shutdown_background();
         // Name the chosen cluster: with several configured, the user may have meant another one.
         outcome.map_err(|failure| match failure.exit() {
-            Exit::Unreachable => failure.also(self.target.chosen()),
+            Exit::Unreachable => failure.add_remedy(self.target.context_hint()),
             _ => failure,
         })
     }
@@ -306,7 +302,7 @@ impl Tool {
     /// Creates a session with the target cluster's MDMs.
     fn session(&self) -> Result<Session, Failure> {
         let members = self.target.members(&self.tls)?;
-        Ok(Session::with(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace, &self.tls))
+        Ok(Session::for_members(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace, &self.tls))
     }
 
     /// The format given with `-o`, otherwise `default`.
@@ -395,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_before_or_after_the_verb() {
+    fn options_are_accepted_before_or_after_the_verb() {
         for line in [
             "pflex volume list -o json",
             "pflex -o json volume list",
@@ -415,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_arguments_are_rejected() {
         for line in [
             "pflex volume create x",
             "pflex volume create x --size 0",

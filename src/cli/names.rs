@@ -14,38 +14,38 @@ use crate::{
 pub(super) struct Names(HashMap<u32, String>);
 
 impl Names {
-    pub(super) fn of(&self, id: u32) -> String {
+    pub(super) fn name_of(&self, id: u32) -> String {
         self.0.get(&id).cloned().unwrap_or_else(|| format!("#{id}"))
     }
 
     pub(super) async fn domains(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list domains", freshness, AdminClient.list_domains(all(freshness)))?;
+        let reply = ask!(session, "list domains", freshness, AdminClient.list_domains(list_all(freshness)))?;
         Ok(Self(reply.domains.into_iter().map(|domain| (domain.id, domain.name)).collect()))
     }
 
     pub(super) async fn pools(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list pools", freshness, AdminClient.list_pools(all(freshness)))?;
+        let reply = ask!(session, "list pools", freshness, AdminClient.list_pools(list_all(freshness)))?;
         Ok(Self(reply.pools.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool.name)).collect()))
     }
 
     pub(super) async fn fault_sets(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list fault sets", freshness, TopologyClient.list_fault_sets(all(freshness)))?;
+        let reply = ask!(session, "list fault sets", freshness, TopologyClient.list_fault_sets(list_all(freshness)))?;
         Ok(Self(reply.fault_sets.into_iter().map(|set| (set.id, set.name)).collect()))
     }
 
     pub(super) async fn sdcs(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list clients", freshness, AdminClient.list_sdcs(all(freshness)))?;
+        let reply = ask!(session, "list clients", freshness, AdminClient.list_sdcs(list_all(freshness)))?;
         Ok(Self(reply.sdcs.into_iter().filter_map(|row| row.sdc).map(|sdc| (sdc.id, sdc.name)).collect()))
     }
 
     pub(super) async fn sds(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(all(freshness)))?;
+        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
         Ok(Self(reply.sds.into_iter().filter_map(|row| row.sds).map(|sds| (sds.id, sds.name)).collect()))
     }
 
     /// Names each device `SERVER/ID`.
     pub(super) async fn devices(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(all(freshness)))?;
+        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
         let mut names = HashMap::new();
         for row in reply.sds {
             let server = row.sds.map(|sds| sds.name).unwrap_or_default();
@@ -56,12 +56,12 @@ impl Names {
 }
 
 /// A request for all objects of a kind.
-pub(super) fn all(freshness: Freshness) -> ListRequest {
+pub(super) fn list_all(freshness: Freshness) -> ListRequest {
     ListRequest { stale: freshness.is_stale(), name: String::new() }
 }
 
 /// A request for one object; the MDM answers NOT_FOUND if the name is unknown.
-pub(super) fn one(freshness: Freshness, name: &str) -> ListRequest {
+pub(super) fn list_named(freshness: Freshness, name: &str) -> ListRequest {
     ListRequest { stale: freshness.is_stale(), name: name.to_owned() }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn freshness(request: &ListRequest) -> Freshness {
 }
 
 /// The single row of a reply to a request by name. An empty reply is reported as "not found".
-pub(super) fn only<T>(rows: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
+pub(super) fn expect_one<T>(rows: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
     rows.into_iter().next().ok_or_else(|| {
         Failure::new(crate::error::Exit::NotFound, format!("{kind} {name} does not exist"))
             .remedy(format!("see `pflex {kind} list`"))

@@ -9,22 +9,22 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
-    names::{Names, all},
+    CommandEnv, Target,
+    complete::NameKind,
+    names::{Names, list_all},
     view::ViewArgs,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     units::format_duration,
 };
 
 /// Default timeout of a forced promotion: old tokens expire after 70 s, and a new leader restarts that wait.
-const LONG: std::time::Duration = std::time::Duration::from_secs(300);
-const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(2);
+const PROMOTE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
+const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = true)]
@@ -41,7 +41,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex pg list --pool default --unhealthy")]
     List {
         /// Only PGs of this pool.
-        #[arg(long, add = Of::Pools.candidates())]
+        #[arg(long, add = NameKind::Pools.candidates())]
         pool: Option<String>,
         /// Only PGs whose replicas are not all in sync.
         #[arg(long)]
@@ -88,28 +88,28 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::List { pool, unhealthy, view } => {
-            view.show(tool, async || {
-                let table = Groups::load(&session, view.freshness(), pool.clone().unwrap_or_default()).await?;
-                let rows = table.pgs.iter().filter(|pg| !unhealthy || !table.is_whole(pg));
+            view.show(env, async || {
+                let table = PgTable::load(&session, view.freshness(), pool.clone().unwrap_or_default()).await?;
+                let rows = table.pgs.iter().filter(|pg| !unhealthy || !table.is_healthy(pg));
                 Ok(Document::List("pgs", rows.map(|pg| table.record(pg)).collect()))
             })
             .await
         }
         Verb::Show { pg, view } => {
-            view.show(tool, async || {
-                let table = Groups::load(&session, view.freshness(), String::new()).await?;
+            view.show(env, async || {
+                let table = PgTable::load(&session, view.freshness(), String::new()).await?;
                 let (_, pg) = table.find(&pg)?;
                 Ok(Document::One(table.record(pg)))
             })
             .await
         }
-        Verb::ForcePromote { pg, copy, confirm } => force_promote(tool, &session, &pg, &copy, confirm).await,
+        Verb::ForcePromote { pg, copy, confirm } => force_promote(env, &session, &pg, &copy, confirm).await,
         Verb::Unfreeze { pg } => {
-            let table = Groups::load(&session, Freshness::Linearizable, String::new()).await?;
+            let table = PgTable::load(&session, Freshness::Linearizable, String::new()).await?;
             let (pool, found) = table.find(&pg)?;
             let request = UnfreezePgRequest { request: None, pool: pool.name.clone(), index: index(found) };
             change!(session, &format!("unfreeze pg {pg}"), RecoveryClient.unfreeze_pg(request))?;
@@ -120,45 +120,45 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 }
 
 async fn force_promote(
-    tool: &Tool,
+    env: &CommandEnv,
     session: &Session,
     name: &str,
     copy: &str,
     confirm: ConfirmArgs,
 ) -> Result<(), Failure> {
     let what = format!("promote a replica of pg {name}");
-    let table = Groups::load(session, Freshness::Linearizable, String::new()).await?;
+    let table = PgTable::load(session, Freshness::Linearizable, String::new()).await?;
     let (pool, pg) = table.find(name)?;
-    let device_id = table.copy_of(pg, copy)?;
+    let device_id = table.find_replica(pg, copy)?;
     let id = id(pg);
-    let lost: Vec<String> = pg.in_sync.iter().map(|member| table.devices.of(member.device_id)).collect();
+    let lost: Vec<String> = pg.in_sync.iter().map(|member| table.devices.name_of(member.device_id)).collect();
     let action = format!(
         "promote the replica of pg {id} on {}, permanently lose the writes held only by {}, and pause IO on \
              every volume of pool {} meanwhile",
-        table.devices.of(device_id),
+        table.devices.name_of(device_id),
         lost.join(", "),
         pool.name
     );
     let (pool, index) = (pool.name.clone(), index(pg));
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
     let freeze = async |session: &Session| change!(session, &what, RecoveryClient.freeze_pg(request));
-    let Some(frozen) = confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
+    let Some(frozen) = run_confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
     eprintln!(
         "pg {id} is frozen; {} volumes of pool {pool} get no new tokens until the promotion ends",
         frozen.volumes.len()
     );
-    let (started, wait) = (Instant::now(), tool.options.timeout.unwrap_or(LONG));
+    let (started, wait) = (Instant::now(), env.options.timeout.unwrap_or(PROMOTE_TIMEOUT));
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
         let reply = change!(session, &what, RecoveryClient.promote_pg(request))?;
         if reply.wait_ms == 0 {
             eprintln!(
                 "promoted the replica of pg {id} on {}; the writes held only by {} are lost",
-                table.devices.of(device_id),
+                table.devices.name_of(device_id),
                 lost.join(", ")
             );
-            let table = Groups::load(session, Freshness::Linearizable, String::new()).await?;
-            return tool.print(&Document::One(table.record(&reply.pg.unwrap_or_default())));
+            let table = PgTable::load(session, Freshness::Linearizable, String::new()).await?;
+            return env.print(&Document::One(table.record(&reply.pg.unwrap_or_default())));
         }
         let left = std::time::Duration::from_millis(reply.wait_ms);
         if started.elapsed() >= wait {
@@ -167,26 +167,26 @@ async fn force_promote(
             return Err(Failure::new(Exit::TimedOut, why)
                 .remedy("run the command again to resume, or cancel with `pflex pg unfreeze`"));
         }
-        if started.elapsed() < LOOK_EVERY {
+        if started.elapsed() < POLL_INTERVAL {
             eprintln!("waiting {} for older tokens to expire", format_duration(left));
         }
-        tokio::time::sleep(left.min(LOOK_EVERY)).await;
+        tokio::time::sleep(left.min(POLL_INTERVAL)).await;
     }
 }
 
 /// Placement groups, with their pools and device names.
-struct Groups {
+struct PgTable {
     pgs: Vec<Pg>,
     pools: BTreeMap<u32, Pool>,
     devices: Names,
 }
 
-impl Groups {
+impl PgTable {
     /// Loads the PGs of `pool`, or of all pools if it is empty.
     async fn load(session: &Session, fresh: Freshness, pool: String) -> Result<Self, Failure> {
         let request = ListPgsRequest { stale: fresh.is_stale(), pool };
         let pgs = ask!(session, "list placement groups", fresh, AdminClient.list_pgs(request))?.pgs;
-        let rows = ask!(session, "list pools", fresh, AdminClient.list_pools(all(fresh)))?.pools;
+        let rows = ask!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
         let pools = rows.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool)).collect();
         Ok(Self { pgs, pools, devices: Names::devices(session, fresh).await? })
     }
@@ -205,34 +205,35 @@ impl Groups {
     }
 
     /// Resolves `--copy` (a device id, `SERVER/ID` or a server name) to the device of one of the PG's replicas.
-    fn copy_of(&self, pg: &Pg, copy: &str) -> Result<u32, Failure> {
+    fn find_replica(&self, pg: &Pg, copy: &str) -> Result<u32, Failure> {
         let on = |device: &&u32| {
-            let (name, number) = (self.devices.of(**device), device.to_string());
+            let (name, number) = (self.devices.name_of(**device), device.to_string());
             number == copy || name == copy || name.split_once('/').is_some_and(|(server, _)| server == copy)
         };
         pg.replica_device_ids.iter().find(on).copied().ok_or_else(|| {
-            let copies: Vec<String> = pg.replica_device_ids.iter().map(|device| self.devices.of(*device)).collect();
+            let copies: Vec<String> =
+                pg.replica_device_ids.iter().map(|device| self.devices.name_of(*device)).collect();
             Failure::new(Exit::NotFound, format!("pg {} has no replica on {copy}", id(pg)))
                 .remedy(format!("its replicas are on {}", copies.join(", ")))
         })
     }
 
-    fn is_whole(&self, pg: &Pg) -> bool {
+    fn is_healthy(&self, pg: &Pg) -> bool {
         pg.primary_device_id != 0
             && pg.in_sync.len() == pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0)
     }
 
     /// The device whose replica is being force-promoted.
-    fn frozen_for(&self, pg: &Pg) -> Option<u32> {
+    fn promotion_target(&self, pg: &Pg) -> Option<u32> {
         let pool = self.pools.get(&pg_pool(pg))?;
         pool.frozen.iter().find(|frozen| frozen.index == index(pg)).map(|frozen| frozen.device_id)
     }
 
     fn state(&self, pg: &Pg) -> &'static str {
         match pg.primary_device_id {
-            0 if self.frozen_for(pg).is_some() => "frozen",
+            0 if self.promotion_target(pg).is_some() => "frozen",
             0 => "unavailable",
-            _ if self.is_whole(pg) => "active",
+            _ if self.is_healthy(pg) => "active",
             _ => "degraded",
         }
     }
@@ -240,9 +241,10 @@ impl Groups {
     fn record(&self, pg: &Pg) -> Record {
         let pool = self.pools.get(&pg_pool(pg)).map(|pool| pool.name.clone()).unwrap_or_default();
         let names = |devices: &mut dyn Iterator<Item = u32>| -> Vec<String> {
-            devices.map(|device| self.devices.of(device)).collect()
+            devices.map(|device| self.devices.name_of(device)).collect()
         };
-        let primary = Some(pg.primary_device_id).filter(|device| *device != 0).map(|device| self.devices.of(device));
+        let primary =
+            Some(pg.primary_device_id).filter(|device| *device != 0).map(|device| self.devices.name_of(device));
         let in_sync = names(&mut pg.in_sync.iter().map(|member| member.device_id));
         let replicas = names(&mut pg.replica_device_ids.iter().copied());
         let list = |names: &[String]| Value::List(names.iter().map(|name| Value::from(name.as_str())).collect());
@@ -259,16 +261,16 @@ impl Groups {
             .wide(
                 "moves_from",
                 "MOVES FROM",
-                Some(pg.leaving_device_id).filter(|id| *id != 0).map(|id| self.devices.of(id)),
+                Some(pg.leaving_device_id).filter(|id| *id != 0).map(|id| self.devices.name_of(id)),
             )
-            .hidden("may_yet_serve", list(&names(&mut fallback(pg))))
-            .hidden("frozen_for", self.frozen_for(pg).map(|device| self.devices.of(device)))
+            .hidden("may_yet_serve", list(&names(&mut fallback_replicas(pg))))
+            .hidden("frozen_for", self.promotion_target(pg).map(|device| self.devices.name_of(device)))
             .hidden("forced", pg.forced)
     }
 }
 
 /// Replicas outside the in-sync set that still have every write, because the primary has not activated yet (S11).
-fn fallback(pg: &Pg) -> impl Iterator<Item = u32> + '_ {
+fn fallback_replicas(pg: &Pg) -> impl Iterator<Item = u32> + '_ {
     let in_sync = |device: &u32| pg.in_sync.iter().any(|member| member.device_id == *device);
     pg.fallback_device_ids.iter().copied().filter(move |device| !in_sync(device))
 }

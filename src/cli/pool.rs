@@ -6,11 +6,11 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
+    CommandEnv, Target,
+    complete::NameKind,
     copies, doubling,
     names::{Names, freshness},
-    object::{self, Kind},
+    object::{self, ObjectKind},
     rebalance, scrub,
     view::ViewArgs,
 };
@@ -46,13 +46,13 @@ pub(super) enum Verb {
     Create {
         name: String,
         /// The protection domain whose servers provide the capacity.
-        #[arg(long, add = Of::Domains.candidates())]
+        #[arg(long, add = NameKind::Domains.candidates())]
         domain: String,
         /// Number of copies of the data.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
         /// Number of placement groups, a power of two [default: chosen by the MDM].
-        #[arg(long, value_parser = power_of_two)]
+        #[arg(long, value_parser = parse_power_of_two)]
         pgs: Option<u32>,
         /// When a write is acknowledged.
         #[arg(long, value_enum, default_value_t = Policy::Sync)]
@@ -70,7 +70,7 @@ pub(super) enum Verb {
     /// Show a pool.
     #[command(after_help = "Example:\n  pflex pool show default -o json")]
     Show {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -78,7 +78,7 @@ pub(super) enum Verb {
     /// Rename a pool.
     #[command(after_help = "Example:\n  pflex pool rename fast faster")]
     Rename {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         new_name: String,
     },
@@ -90,16 +90,16 @@ pub(super) enum Verb {
                       Example:\n  pflex pool set-pgs default 128"
     )]
     SetPgs {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         /// The new count: a power of two, at least the current count.
-        #[arg(value_parser = doubling::count)]
+        #[arg(value_parser = doubling::parse_pg_count)]
         count: u32,
     },
     /// Change a pool's number of copies, while IO continues.
     #[command(after_help = "Example:\n  pflex pool set-copies default 3 --wait")]
     SetCopies {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         #[command(flatten)]
         how: copies::Args,
@@ -111,7 +111,7 @@ pub(super) enum Verb {
                       Example:\n  pflex pool rebalance default --dry-run\n  pflex pool rebalance default --wait"
     )]
     Rebalance {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         #[command(flatten)]
         how: rebalance::Args,
@@ -122,7 +122,7 @@ pub(super) enum Verb {
     /// scrub.interval_s. `pflex pool show` shows the progress and the last result.
     #[command(after_help = "Example:\n  pflex pool scrub default --wait")]
     Scrub {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         /// Wait until the scrub ends; fail if some data is unreadable on every replica.
         #[arg(long)]
@@ -131,22 +131,22 @@ pub(super) enum Verb {
     /// Delete a pool that has no volumes.
     #[command(after_help = "Example:\n  pflex pool delete fast --yes")]
     Delete {
-        #[arg(add = Of::Pools.candidates())]
+        #[arg(add = NameKind::Pools.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
 }
 
-pub(super) fn power_of_two(text: &str) -> Result<u32, String> {
+pub(super) fn parse_power_of_two(text: &str) -> Result<u32, String> {
     match text.parse::<u32>() {
         Ok(count) if count.is_power_of_two() => Ok(count),
         _ => Err("the number of placement groups must be a power of two, like 64 or 256".to_owned()),
     }
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::Create { name, domain, copies, pgs, write_policy, if_not_exists } => {
             let what = format!("create pool {name}");
@@ -164,25 +164,25 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 if_not_exists,
             };
             change!(session, &what, AdminClient.create_pool(request))?;
-            object::print::<Pools>(tool, &session, &name).await
+            object::print::<Pools>(env, &session, &name).await
         }
-        Verb::List { view } => object::list::<Pools>(tool, &session, &view).await,
-        Verb::Show { name, view } => object::show::<Pools>(tool, &session, &name, &view).await,
+        Verb::List { view } => object::list::<Pools>(env, &session, &view).await,
+        Verb::Show { name, view } => object::show::<Pools>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            object::rename::<Pools>(tool, &session, RenameKind::Pool, &name, &new_name).await
+            object::rename::<Pools>(env, &session, RenameKind::Pool, &name, &new_name).await
         }
         Verb::SetPgs { name, count } => {
-            doubling::run(tool, &session, &name, count).await?;
-            object::print::<Pools>(tool, &session, &name).await
+            doubling::run(env, &session, &name, count).await?;
+            object::print::<Pools>(env, &session, &name).await
         }
         Verb::SetCopies { name, how } => {
-            copies::run(tool, &session, &name, how).await?;
-            object::print::<Pools>(tool, &session, &name).await
+            copies::run(env, &session, &name, how).await?;
+            object::print::<Pools>(env, &session, &name).await
         }
-        Verb::Rebalance { name, how } => rebalance::run(tool, &session, &name, &how).await,
+        Verb::Rebalance { name, how } => rebalance::run(env, &session, &name, &how).await,
         Verb::Scrub { name, wait } => {
-            scrub::run(tool, &session, &name, wait).await?;
-            object::print::<Pools>(tool, &session, &name).await
+            scrub::run(env, &session, &name, wait).await?;
+            object::print::<Pools>(env, &session, &name).await
         }
         Verb::Delete { name, confirm } => object::remove::<Pools>(&session, &name, confirm).await,
     }
@@ -190,9 +190,9 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 
 struct Pools;
 
-impl Kind for Pools {
+impl ObjectKind for Pools {
     const NOUN: &'static str = "pool";
-    const NOUNS: &'static str = "pools";
+    const PLURAL: &'static str = "pools";
     const COMMAND: &'static str = "pool";
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
@@ -216,7 +216,7 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
     let record = Record::new(&pool.name)
         .column("name", "NAME", &pool.name)
         .wide("id", "ID", pool.id)
-        .column("domain", "DOMAIN", domains.of(pool.domain_id))
+        .column("domain", "DOMAIN", domains.name_of(pool.domain_id))
         .column("copies", "COPIES", pool.copies)
         .column("write_policy", "WRITE POLICY", policy)
         .column("capacity_bytes", "CAPACITY", Value::Bytes(row.capacity_bytes))
@@ -239,9 +239,9 @@ mod tests {
 
     #[test]
     fn placement_groups_come_in_powers_of_two() {
-        assert_eq!(power_of_two("64"), Ok(64));
+        assert_eq!(parse_power_of_two("64"), Ok(64));
         for bad in ["0", "3", "-1", "x"] {
-            assert!(power_of_two(bad).is_err(), "{bad}");
+            assert!(parse_power_of_two(bad).is_err(), "{bad}");
         }
     }
 }

@@ -7,7 +7,7 @@ use pflex_proto::pb::{
     work_client::WorkClient,
 };
 
-use super::{Tool, names::Names};
+use super::{CommandEnv, names::Names};
 use crate::{
     client::{Freshness, Session, ask, change},
     confirm,
@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// Default timeout of `--wait`: a large pool takes hours.
-const LONG: Duration = Duration::from_secs(24 * 3_600);
-const PAUSE: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
@@ -33,13 +33,13 @@ pub(super) struct Args {
     cancel: bool,
 }
 
-pub(super) async fn run(tool: &Tool, session: &Session, pool: &str, args: &Args) -> Result<(), Failure> {
+pub(super) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &Args) -> Result<(), Failure> {
     let what = format!("rebalance pool {pool}");
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
     let start = async |session: &Session| change!(session, &what, TopologyClient.rebalance(request));
     if args.dry_run {
         // Print the plan first: the monitor role may see it, but fails the check that follows.
-        dry_run(tool, session, &what, pool).await?;
+        dry_run(env, session, &what, pool).await?;
         return confirm::dry_run(session, start).await;
     }
     let moves = start(session).await?.moves;
@@ -51,7 +51,7 @@ pub(super) async fn run(tool: &Tool, session: &Session, pool: &str, args: &Args)
     if !args.wait {
         return Ok(());
     }
-    let limit = tool.options.timeout.unwrap_or(LONG);
+    let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     let deadline = Instant::now() + limit;
     loop {
         let fresh = Freshness::Linearizable;
@@ -68,19 +68,19 @@ pub(super) async fn run(tool: &Tool, session: &Session, pool: &str, args: &Args)
             return Err(Failure::new(Exit::TimedOut, why)
                 .remedy("the rebalance continues; follow it with `pflex rebuild list`"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn dry_run(tool: &Tool, session: &Session, what: &str, pool: &str) -> Result<(), Failure> {
+async fn dry_run(env: &CommandEnv, session: &Session, what: &str, pool: &str) -> Result<(), Failure> {
     let fresh = Freshness::Linearizable;
     let devices = Names::devices(session, fresh).await?;
     let request = PlanRebalanceRequest { stale: false, pool: pool.to_owned() };
     let plan = ask!(session, what, fresh, TopologyClient.plan_rebalance(request))?;
-    match tool.format(Format::Table) {
+    match env.format(Format::Table) {
         format @ (Format::Table | Format::Wide | Format::Csv | Format::Name) => {
             let moves = plan.moves.iter().map(|step| {
-                let (from, to) = (devices.of(step.from_device_id), devices.of(step.to_device_id));
+                let (from, to) = (devices.name_of(step.from_device_id), devices.name_of(step.to_device_id));
                 Record::new(pg(step))
                     .column("pg", "PG", pg(step))
                     .column("from", "FROM", from)
@@ -116,7 +116,7 @@ fn summary(plan: &PlanRebalanceReply, devices: &Names) -> Vec<String> {
         ),
     ];
     if !plan.out_of_service_device_ids.is_empty() {
-        let names: Vec<String> = plan.out_of_service_device_ids.iter().map(|id| devices.of(*id)).collect();
+        let names: Vec<String> = plan.out_of_service_device_ids.iter().map(|id| devices.name_of(*id)).collect();
         lines.push(format!("the plan excludes devices that are down: {}", names.join(", ")));
     }
     lines
@@ -126,8 +126,8 @@ fn record(pool: &str, plan: &PlanRebalanceReply, devices: &Names) -> Record {
     let step = |step: &pflex_proto::pb::CopyMove| {
         Value::Object(vec![
             ("pg", pg(step).into()),
-            ("from", devices.of(step.from_device_id).into()),
-            ("to", devices.of(step.to_device_id).into()),
+            ("from", devices.name_of(step.from_device_id).into()),
+            ("to", devices.name_of(step.to_device_id).into()),
             ("from_device_id", step.from_device_id.into()),
             ("to_device_id", step.to_device_id.into()),
             ("bytes", plan.bytes_per_copy.map_or(Value::Null, Value::Bytes)),
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_says_how_much_and_what_for() {
+    fn summary_shows_moves_and_imbalance() {
         let plan = PlanRebalanceReply {
             moves: vec![pflex_proto::pb::CopyMove::default(); 3],
             least: 3,

@@ -10,7 +10,7 @@ use pflex_proto::{
     rebuild::{RebuildMode, RebuildPolicy},
 };
 
-use super::{Target, Tool, complete::Of, names::one, view::ViewArgs, vitals::age};
+use super::{CommandEnv, Target, complete::NameKind, names::list_named, view::ViewArgs, vitals::age};
 use crate::{
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure},
@@ -37,7 +37,7 @@ pub(super) enum Verb {
                       Example:\n  pflex rebuild list --pool default --watch")]
     List {
         /// Only this pool.
-        #[arg(long, add = Of::Pools.candidates())]
+        #[arg(long, add = NameKind::Pools.candidates())]
         pool: Option<String>,
         /// Only unfinished rebuilds.
         #[arg(long)]
@@ -49,14 +49,14 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex rebuild pause --pool default")]
     Pause {
         /// Only this pool [default: all].
-        #[arg(long, add = Of::Pools.candidates())]
+        #[arg(long, add = NameKind::Pools.candidates())]
         pool: Option<String>,
     },
     /// Resume paused rebuilds.
     #[command(after_help = "Example:\n  pflex rebuild resume")]
     Resume {
         /// Only this pool [default: all].
-        #[arg(long, add = Of::Pools.candidates())]
+        #[arg(long, add = NameKind::Pools.candidates())]
         pool: Option<String>,
     },
     /// Show or change the rate limits of rebuilds and the spare capacity reserved for them.
@@ -81,14 +81,14 @@ pub(super) enum Verb {
         #[arg(long, value_name = "PERCENT")]
         spare: Option<u32>,
         /// Only this pool [default: all].
-        #[arg(long, add = Of::Pools.candidates())]
+        #[arg(long, add = NameKind::Pools.candidates())]
         pool: Option<String>,
     },
     /// Show a pool's latest rebuild, or the rebuild with the given id.
     #[command(after_help = "Example:\n  pflex rebuild show default")]
     Show {
         /// A pool name or a rebuild id.
-        #[arg(value_name = "POOL-OR-NUMBER", add = Of::Pools.candidates())]
+        #[arg(value_name = "POOL-OR-NUMBER", add = NameKind::Pools.candidates())]
         which: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -116,11 +116,11 @@ impl From<Mode> for RebuildMode {
     }
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::List { pool, unfinished, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let pool = pool.clone().unwrap_or_default();
                 let rows = fetch(&session, view.freshness(), pool, unfinished).await?;
                 Ok(Document::List("rebuilds", rows.iter().map(record).collect()))
@@ -128,12 +128,12 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             .await
         }
         Verb::Pause { pool } => {
-            let change = SetRebuildPolicyRequest { paused: Some(true), ..asked(pool) };
-            set(&session, "pause rebuilds", change).await.map(drop)
+            let change = SetRebuildPolicyRequest { paused: Some(true), ..policy_request(pool) };
+            set_policy(&session, "pause rebuilds", change).await.map(drop)
         }
         Verb::Resume { pool } => {
-            let change = SetRebuildPolicyRequest { paused: Some(false), ..asked(pool) };
-            set(&session, "resume rebuilds", change).await.map(drop)
+            let change = SetRebuildPolicyRequest { paused: Some(false), ..policy_request(pool) };
+            set_policy(&session, "resume rebuilds", change).await.map(drop)
         }
         Verb::Policy { mode, rate, concurrency, spare, pool } => {
             let what = "set the rebuild policy";
@@ -146,14 +146,14 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                     bytes_per_second: rate,
                     concurrency,
                     spare_percent: spare,
-                    ..asked(pool)
+                    ..policy_request(pool)
                 };
-                set(&session, what, change).await?
+                set_policy(&session, what, change).await?
             };
-            tool.print(&Document::List("policies", pools.iter().map(policy_record).collect()))
+            env.print(&Document::List("policies", pools.iter().map(policy_record).collect()))
         }
         Verb::Show { which, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let rows = fetch(&session, view.freshness(), String::new(), false).await?;
                 find(&rows, &which).map(|row| Document::One(record(row))).ok_or_else(|| {
                     Failure::new(Exit::NotFound, format!("rebuild {which}: no rebuild has this pool name or id"))
@@ -175,17 +175,17 @@ async fn fetch(
     Ok(ask!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds)
 }
 
-fn asked(pool: Option<String>) -> SetRebuildPolicyRequest {
+fn policy_request(pool: Option<String>) -> SetRebuildPolicyRequest {
     SetRebuildPolicyRequest { pool: pool.unwrap_or_default(), ..Default::default() }
 }
 
-async fn set(session: &Session, what: &str, change: SetRebuildPolicyRequest) -> Result<Vec<Pool>, Failure> {
+async fn set_policy(session: &Session, what: &str, change: SetRebuildPolicyRequest) -> Result<Vec<Pool>, Failure> {
     Ok(change!(session, what, WorkClient.set_rebuild_policy(change))?.pools)
 }
 
 async fn policies(session: &Session, pool: Option<String>) -> Result<Vec<Pool>, Failure> {
     let fresh = Freshness::Linearizable;
-    let request = one(fresh, pool.as_deref().unwrap_or_default());
+    let request = list_named(fresh, pool.as_deref().unwrap_or_default());
     let reply = ask!(session, "list pools", fresh, AdminClient.list_pools(request))?;
     Ok(reply.pools.into_iter().filter_map(|row| row.pool).collect())
 }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_found_by_its_pool_or_its_number() {
+    fn a_rebuild_is_found_by_pool_or_id() {
         let rows = [row(3, "a"), row(7, "a"), row(5, "b")];
         let found = |which| find(&rows, which).map(|row| row.id);
         assert_eq!(

@@ -11,15 +11,15 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
-    names::{freshness, one, only},
-    object::{self, Kind},
+    CommandEnv, Target,
+    complete::NameKind,
+    names::{expect_one, freshness, list_named},
+    object::{self, ObjectKind},
     view::ViewArgs,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     output::{Record, Value},
     units::parse_duration,
@@ -59,7 +59,7 @@ pub(super) enum Verb {
     /// Change a schedule's interval, time or retention. Lists any snapshots that this deletes, and asks at a terminal.
     #[command(after_help = "Example:\n  pflex schedule set hourly --keep 48")]
     Set {
-        #[arg(add = Of::Schedules.candidates())]
+        #[arg(add = NameKind::Schedules.candidates())]
         name: String,
         /// Interval in whole minutes, like 15m, 1h or 1d.
         #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
@@ -85,7 +85,7 @@ pub(super) enum Verb {
     /// Show a schedule.
     #[command(after_help = "Example:\n  pflex schedule show hourly")]
     Show {
-        #[arg(add = Of::Schedules.candidates())]
+        #[arg(add = NameKind::Schedules.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -93,21 +93,21 @@ pub(super) enum Verb {
     /// Assign volumes to a schedule, replacing their current one. All its volumes are snapshotted at the same instant.
     #[command(after_help = "Example:\n  pflex schedule assign hourly db wal")]
     Assign {
-        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new(), add = Of::Schedules.candidates())]
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new(), add = NameKind::Schedules.candidates())]
         name: String,
-        #[arg(required = true, add = Of::Volumes.candidates())]
+        #[arg(required = true, add = NameKind::Volumes.candidates())]
         volumes: Vec<String>,
     },
     /// Remove volumes from their schedule. Their snapshots are kept.
     #[command(after_help = "Example:\n  pflex schedule unassign db")]
     Unassign {
-        #[arg(required = true, add = Of::Volumes.candidates())]
+        #[arg(required = true, add = NameKind::Volumes.candidates())]
         volumes: Vec<String>,
     },
     /// Delete a schedule. Its snapshots are kept.
     #[command(after_help = "Example:\n  pflex schedule delete hourly --yes")]
     Delete {
-        #[arg(add = Of::Schedules.candidates())]
+        #[arg(add = NameKind::Schedules.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -129,7 +129,7 @@ pub(super) struct CalendarArgs {
 
 impl CalendarArgs {
     /// Overlays the given options on `old` and normalizes the result as the MDM does. `None` if no option was given.
-    fn over(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
+    fn merge_into(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
         let (Self { at, on, timezone }, old) = (self, old.unwrap_or_default());
         if at.is_none() && on.is_none() && timezone.is_none() {
             return Ok(None);
@@ -140,11 +140,11 @@ impl CalendarArgs {
     }
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let changed = match verb {
         Verb::Create { name, every, calendar, keep, if_not_exists } => {
-            let (every_minutes, calendar) = (every.unwrap_or(DAY_MINUTES), calendar.over(None)?);
+            let (every_minutes, calendar) = (every.unwrap_or(DAY_MINUTES), calendar.merge_into(None)?);
             let same =
                 |now: Schedule| now.every_minutes == every_minutes && now.keep == keep && now.calendar == calendar;
             if !(if_not_exists && find(&session, &name).await.is_ok_and(same)) {
@@ -169,7 +169,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 every_minutes: every.unwrap_or(now.every_minutes),
                 keep: keep.unwrap_or_else(|| now.keep.clone()),
                 remove_calendar: any_time && now.calendar.is_some(),
-                calendar: calendar.over(now.calendar.clone())?,
+                calendar: calendar.merge_into(now.calendar.clone())?,
                 ..Default::default()
             };
             if !set(&session, &now, request, confirm).await? {
@@ -182,11 +182,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             name
         }
         Verb::Unassign { volumes } => return assign(&session, "", volumes).await,
-        Verb::List { view } => return object::list::<Schedules>(tool, &session, &view).await,
-        Verb::Show { name, view } => return object::show::<Schedules>(tool, &session, &name, &view).await,
+        Verb::List { view } => return object::list::<Schedules>(env, &session, &view).await,
+        Verb::Show { name, view } => return object::show::<Schedules>(env, &session, &name, &view).await,
         Verb::Delete { name, confirm } => return object::remove::<Schedules>(&session, &name, confirm).await,
     };
-    object::print::<Schedules>(tool, &session, &changed).await
+    object::print::<Schedules>(env, &session, &changed).await
 }
 
 /// Returns whether the schedule was changed. Only a change that deletes snapshots must be confirmed.
@@ -222,7 +222,7 @@ async fn set(
         }
     };
     let set = async |session: &Session| change!(session, &what, SnapshotsClient.set_schedule(request));
-    Ok(confirmed(session, args, &action, &now.name, set).await?.is_some())
+    Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
 /// Returns `None` from an MDM of release 0.3.0. Such a leader would silently drop a calendar, so a request with one is
@@ -233,7 +233,7 @@ async fn preview(
     request: &SetScheduleRequest,
 ) -> Result<Option<SchedulePreview>, Failure> {
     match ask!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
-        Err(failure) if failure.is_of_an_unknown_method() => match request.calendar {
+        Err(failure) if failure.is_unimplemented() => match request.calendar {
             Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: an MDM runs an older release"))
                 .remedy("upgrade all MDMs first")),
             None => Ok(None),
@@ -256,14 +256,18 @@ async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Resu
 
 async fn find(session: &Session, name: &str) -> Result<Schedule, Failure> {
     let what = format!("find schedule {name}");
-    only(ask!(session, &what, FRESH, SnapshotsClient.list_schedules(one(FRESH, name)))?.schedules, "schedule", name)
+    expect_one(
+        ask!(session, &what, FRESH, SnapshotsClient.list_schedules(list_named(FRESH, name)))?.schedules,
+        "schedule",
+        name,
+    )
 }
 
 struct Schedules;
 
-impl Kind for Schedules {
+impl ObjectKind for Schedules {
     const NOUN: &'static str = "schedule";
-    const NOUNS: &'static str = "schedules";
+    const PLURAL: &'static str = "schedules";
     const COMMAND: &'static str = "schedule";
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {

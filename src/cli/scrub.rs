@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use pflex_proto::pb::{PoolScrub, StartScrubRequest, admin_client::AdminClient, topology_client::TopologyClient};
 
 use super::{
-    Tool,
-    names::{one, only},
+    CommandEnv,
+    names::{expect_one, list_named},
 };
 use crate::{
     client::{Freshness, Session, ask, change},
@@ -16,11 +16,11 @@ use crate::{
 };
 
 /// Default timeout of `--wait`. It suits small pools; a large one takes days at the default rate.
-const LONG: Duration = Duration::from_secs(3600);
-const PAUSE: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts a scrub. With `wait`, waits for it to end, or for the one that is already running.
-pub(super) async fn run(tool: &Tool, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
+pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
     let what = format!("scrub pool {name}");
     let request = StartScrubRequest { request: None, pool: name.to_owned() };
     match change!(session, &what, TopologyClient.start_scrub(request)) {
@@ -32,10 +32,14 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, wait: bool) 
     if !wait {
         return Ok(());
     }
-    let deadline = Instant::now() + tool.options.timeout.unwrap_or(LONG);
+    let deadline = Instant::now() + env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     loop {
         let fresh = Freshness::Linearizable;
-        let row = only(ask!(session, &what, fresh, AdminClient.list_pools(one(fresh, name)))?.pools, "pool", name)?;
+        let row = expect_one(
+            ask!(session, &what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools,
+            "pool",
+            name,
+        )?;
         if let Some(scrub) = row.scrub.filter(|scrub| scrub.ended_at_ms.is_some()) {
             return match scrub.unreadable_chunks {
                 0 => Ok(()),
@@ -47,11 +51,11 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, wait: bool) 
             };
         }
         if Instant::now() >= deadline {
-            let limit = format_duration(tool.options.timeout.unwrap_or(LONG));
+            let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
             return Err(Failure::new(Exit::TimedOut, format!("{what}: still running after {limit}"))
                 .remedy("`pflex pool show` shows the progress; raise the setting scrub.rate_mib_s to speed it up"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -9,14 +9,14 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
+    CommandEnv, Target,
+    complete::NameKind,
     names::freshness,
-    object::{self, Kind},
+    object::{self, ObjectKind},
     sdc_stats,
     view::ViewArgs,
     vitals,
-    volume::revoked,
+    volume::wait_for_revocation,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
@@ -48,7 +48,7 @@ pub(super) enum Verb {
     /// Show a storage client.
     #[command(after_help = "Example:\n  pflex sdc show sdc1")]
     Show {
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -61,7 +61,7 @@ pub(super) enum Verb {
     )]
     Stats {
         /// Only this client.
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         name: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
@@ -77,7 +77,7 @@ pub(super) enum Verb {
     /// Allow a client to use its mapped volumes. New clients need approval if the setting `sdc.approval` is 1.
     #[command(after_help = "Example:\n  pflex sdc approve sdc2")]
     Approve {
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         name: String,
     },
     /// Revoke a client's approval. Its IO on all volumes stops before this returns; its mappings are kept.
@@ -85,7 +85,7 @@ pub(super) enum Verb {
     /// As with `volume unmap`, waiting longer than --timeout for unreachable servers requires --wait.
     #[command(after_help = "Example:\n  pflex sdc revoke sdc2")]
     Revoke {
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         name: String,
         /// Wait until the revocation is complete, regardless of --timeout.
         #[arg(long)]
@@ -94,46 +94,46 @@ pub(super) enum Verb {
     /// Rename a storage client. The old name stays valid until its process registers under the new one.
     #[command(after_help = "Example:\n  pflex sdc rename sdc2 web1")]
     Rename {
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         name: String,
         new_name: String,
     },
     /// Remove a storage client that has no mapped volumes.
     #[command(after_help = "Example:\n  pflex sdc remove sdc2 --yes")]
     Remove {
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
-        Verb::List { view } => object::list::<Clients>(tool, &session, &view).await,
-        Verb::Show { name, view } => object::show::<Clients>(tool, &session, &name, &view).await,
-        Verb::Stats { name, view } => sdc_stats::show(tool, &session, name, &view).await,
+        Verb::List { view } => object::list::<Clients>(env, &session, &view).await,
+        Verb::Show { name, view } => object::show::<Clients>(env, &session, &name, &view).await,
+        Verb::Stats { name, view } => sdc_stats::show(env, &session, name, &view).await,
         Verb::Add { name, if_not_exists } => {
             let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
             change!(session, &what, AdminClient.create_sdc(request))?;
-            object::print::<Clients>(tool, &session, &name).await
+            object::print::<Clients>(env, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
             change!(session, &format!("approve client {name}"), AdminClient.approve_sdc(request))?;
-            object::print::<Clients>(tool, &session, &name).await
+            object::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
             let (started, what) = (Instant::now(), format!("revoke client {name}"));
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
             let reply = change!(session, &what, AdminClient.approve_sdc(request))?;
-            revoked(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
-            object::print::<Clients>(tool, &session, &name).await
+            wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
+            object::print::<Clients>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
-            object::rename::<Clients>(tool, &session, RenameKind::Sdc, &name, &new_name).await
+            object::rename::<Clients>(env, &session, RenameKind::Sdc, &name, &new_name).await
         }
         Verb::Remove { name, confirm } => object::remove::<Clients>(&session, &name, confirm).await,
     }
@@ -141,9 +141,9 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 
 struct Clients;
 
-impl Kind for Clients {
+impl ObjectKind for Clients {
     const NOUN: &'static str = "client";
-    const NOUNS: &'static str = "clients";
+    const PLURAL: &'static str = "clients";
     const COMMAND: &'static str = "sdc";
     const REMOVE: (&'static str, &'static str) = ("remove", "removed");
 
@@ -153,9 +153,9 @@ impl Kind for Clients {
         Ok(reply.sdcs.iter().map(record).collect())
     }
 
-    async fn more(session: &Session, name: &str, fresh: Freshness, record: Record) -> Result<Record, Failure> {
-        let starts = vitals::starts(session, ComponentKind::Sdc, name, fresh).await?;
-        Ok(vitals::with_starts(record, &starts))
+    async fn add_details(session: &Session, name: &str, fresh: Freshness, record: Record) -> Result<Record, Failure> {
+        let starts = vitals::fetch_registrations(session, ComponentKind::Sdc, name, fresh).await?;
+        Ok(vitals::with_registrations(record, &starts))
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {

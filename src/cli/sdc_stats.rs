@@ -6,27 +6,32 @@ use pflex_common::net::TlsContext;
 use pflex_proto::pb::{ListRequest, SdcRow, VolumeStats, admin_client::AdminClient};
 
 use super::{
-    Tool,
+    CommandEnv,
     device_stats::quantile,
-    names::{all, one},
+    names::{list_all, list_named},
     view::ViewArgs,
 };
 use crate::{
     client::{Freshness, Session, ask},
     error::Failure,
     output::{Document, Record, Value},
-    probe::{self, Answer},
+    probe::{self, ProbeResult},
     units::format_size,
 };
 
-const PROBE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) async fn show(tool: &Tool, session: &Session, sdc: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
-    view.show(tool, async || {
+pub(super) async fn show(
+    env: &CommandEnv,
+    session: &Session,
+    sdc: Option<String>,
+    view: &ViewArgs,
+) -> Result<(), Failure> {
+    view.show(env, async || {
         let fresh = view.freshness();
-        let request = sdc.as_ref().map_or_else(|| all(fresh), |name| one(fresh, name));
+        let request = sdc.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
         let rows = ask!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
-        let answers = futures::future::join_all(rows.iter().map(|row| of_client(row, session.tls()))).await;
+        let answers = futures::future::join_all(rows.iter().map(|row| client_records(row, session.tls()))).await;
         Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
     })
     .await
@@ -38,12 +43,12 @@ pub(super) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
     let reply = ask!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
     let component = reply.sdcs.into_iter().next()?.component?;
     let endpoint = component.addresses?.management.parse().ok()?;
-    let Answer::Serves(stats) = probe::client(endpoint, PROBE, session.tls()).await else { return None };
+    let ProbeResult::Serving(stats) = probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await else { return None };
     let id = pflex_proto::reference::id_of(volume);
     Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
 }
 
-async fn of_client(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
+async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sdc) = &row.sdc else { return Vec::new() };
     let who = format!("client {}", sdc.name);
     let Some(stats) = probe::for_table(&who, sdc.addresses.as_ref(), tls, probe::client).await else {
@@ -101,7 +106,7 @@ mod tests {
     use crate::output::{Format, render};
 
     #[test]
-    fn what_a_client_says_becomes_a_row() {
+    fn volume_stats_become_a_row() {
         let buckets = vec![LatencyBucket { most_us: 399, count: 99 }, LatencyBucket { most_us: 9_999, count: 1 }];
         let volume = VolumeStats {
             name: "db".into(),

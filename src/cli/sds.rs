@@ -6,11 +6,11 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
+    CommandEnv, Target,
+    complete::NameKind,
     drain, maintenance,
     names::{Names, freshness},
-    object::{self, Kind},
+    object::{self, ObjectKind},
     view::ViewArgs,
     vitals,
 };
@@ -44,7 +44,7 @@ pub(super) enum Verb {
     /// Show a storage server.
     #[command(after_help = "Example:\n  pflex sds show sds1")]
     Show {
-        #[arg(add = Of::Servers.candidates())]
+        #[arg(add = NameKind::Servers.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -54,10 +54,10 @@ pub(super) enum Verb {
     Add {
         name: String,
         /// The protection domain it belongs to.
-        #[arg(long, add = Of::Domains.candidates())]
+        #[arg(long, add = NameKind::Domains.candidates())]
         domain: String,
         /// Its fault set, shared by servers that fail together [default: none; it fails independently].
-        #[arg(long, add = Of::FaultSets.candidates())]
+        #[arg(long, add = NameKind::FaultSets.candidates())]
         fault_set: Option<String>,
         /// Succeed if the server already exists.
         #[arg(long)]
@@ -66,7 +66,7 @@ pub(super) enum Verb {
     /// Rename a storage server. The old name stays valid until its process registers under the new one.
     #[command(after_help = "Example:\n  pflex sds rename sds4 rack2-sds1")]
     Rename {
-        #[arg(add = Of::Servers.candidates())]
+        #[arg(add = NameKind::Servers.candidates())]
         name: String,
         new_name: String,
     },
@@ -87,7 +87,7 @@ pub(super) enum Verb {
                       Example:\n  pflex sds drain sds4 --wait\n  pflex sds remove sds4 --yes"
     )]
     Drain {
-        #[arg(add = Of::Servers.candidates())]
+        #[arg(add = NameKind::Servers.candidates())]
         name: String,
         #[command(flatten)]
         how: drain::Args,
@@ -95,35 +95,35 @@ pub(super) enum Verb {
     /// Remove a storage server that has no devices or has been drained.
     #[command(after_help = "Example:\n  pflex sds remove sds4 --yes")]
     Remove {
-        #[arg(add = Of::Servers.candidates())]
+        #[arg(add = NameKind::Servers.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
-        Verb::List { view } => object::list::<Servers>(tool, &session, &view).await,
-        Verb::Show { name, view } => object::show::<Servers>(tool, &session, &name, &view).await,
+        Verb::List { view } => object::list::<Servers>(env, &session, &view).await,
+        Verb::Show { name, view } => object::show::<Servers>(env, &session, &name, &view).await,
         Verb::Add { name, domain, fault_set, if_not_exists } => {
             let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
             change!(session, &what, AdminClient.create_sds(request))?;
-            object::print::<Servers>(tool, &session, &name).await
+            object::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
-            object::rename::<Servers>(tool, &session, RenameKind::Sds, &name, &new_name).await
+            object::rename::<Servers>(env, &session, RenameKind::Sds, &name, &new_name).await
         }
         Verb::Maintenance { verb } => {
-            let name = maintenance::run(verb, tool, &session).await?;
-            object::print::<Servers>(tool, &session, &name).await
+            let name = maintenance::run(verb, env, &session).await?;
+            object::print::<Servers>(env, &session, &name).await
         }
         Verb::Drain { name, how } => {
-            drain::run(tool, &session, &drain::Object::Sds(name.clone()), &how).await?;
-            object::print::<Servers>(tool, &session, &name).await
+            drain::run(env, &session, &drain::DrainTarget::Sds(name.clone()), &how).await?;
+            object::print::<Servers>(env, &session, &name).await
         }
         Verb::Remove { name, confirm } => object::remove::<Servers>(&session, &name, confirm).await,
     }
@@ -131,12 +131,12 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 
 struct Servers;
 
-impl Kind for Servers {
+impl ObjectKind for Servers {
     const NOUN: &'static str = "server";
-    const NOUNS: &'static str = "servers";
+    const PLURAL: &'static str = "servers";
     const COMMAND: &'static str = "sds";
     const REMOVE: (&'static str, &'static str) = ("remove", "removed");
-    const LOSS: &'static str = " and its replicas";
+    const REMOVED_WITH: &'static str = " and its replicas";
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
@@ -146,9 +146,9 @@ impl Kind for Servers {
         Ok(reply.sds.iter().map(|row| record(row, &domains, &sets)).collect())
     }
 
-    async fn more(session: &Session, name: &str, fresh: Freshness, record: Record) -> Result<Record, Failure> {
-        let starts = vitals::starts(session, ComponentKind::Sds, name, fresh).await?;
-        Ok(vitals::with_starts(record, &starts))
+    async fn add_details(session: &Session, name: &str, fresh: Freshness, record: Record) -> Result<Record, Failure> {
+        let starts = vitals::fetch_registrations(session, ComponentKind::Sds, name, fresh).await?;
+        Ok(vitals::with_registrations(record, &starts))
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
@@ -157,13 +157,13 @@ impl Kind for Servers {
 }
 
 /// Describes each device that the server refuses to use, with the reason.
-fn refused(row: &SdsRow) -> Vec<String> {
+fn refused_devices(row: &SdsRow) -> Vec<String> {
     let refused = row.devices.iter().filter(|device| !device.refused.is_empty());
     refused.map(|device| format!("device {} ({}): {}", device.id, device.path, device.refused)).collect()
 }
 
 /// Whether all devices of the server are draining.
-fn drains(row: &SdsRow) -> bool {
+fn is_draining(row: &SdsRow) -> bool {
     !row.devices.is_empty() && row.devices.iter().all(|device| device.draining_since_ms.is_some())
 }
 
@@ -174,14 +174,14 @@ fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
         .column("name", "NAME", &sds.name)
         .wide("id", "ID", sds.id)
         .column("status", "STATUS", Value::state(&row.status))
-        .column("domain", "DOMAIN", domains.of(sds.domain_id))
-        .wide("fault_set", "FAULT SET", Some(sds.fault_set_id).filter(|id| *id != 0).map(|id| sets.of(id)))
+        .column("domain", "DOMAIN", domains.name_of(sds.domain_id))
+        .wide("fault_set", "FAULT SET", Some(sds.fault_set_id).filter(|id| *id != 0).map(|id| sets.name_of(id)))
         .hidden("fault_set_id", sds.fault_set_id)
         .hidden("alive", sds.alive)
         .column("maintenance", "MAINTENANCE", sds.maintenance_since_ms.is_some())
         .hidden("protected_since", sds.protected_since_ms.map_or(Value::Null, Value::Time))
         .hidden("maintenance_since", sds.maintenance_since_ms.map_or(Value::Null, Value::Time))
-        .column("draining", "DRAINING", drains(row))
+        .column("draining", "DRAINING", is_draining(row))
         .column("data_address", "DATA", addresses.data)
         .wide("control_address", "CONTROL", addresses.control)
         .wide("management_address", "MANAGEMENT", addresses.management)
@@ -191,7 +191,7 @@ fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
             "CAPACITY",
             Value::Bytes(row.devices.iter().map(|device| device.capacity_bytes).sum()),
         )
-        .detail("refused", "REFUSED", refused(row))
+        .detail("refused", "REFUSED", refused_devices(row))
         .column("pgs_primary", "PRIMARY", row.pgs_primary)
         .column("pgs_in_sync", "IN SYNC", row.pgs_in_sync)
         .column("pgs_joining", "RESYNCING", row.pgs_joining);

@@ -6,7 +6,7 @@ use pflex_proto::pb::{
     ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest, insight_client::InsightClient,
 };
 
-use super::{Target, Tool, view::ViewArgs};
+use super::{CommandEnv, Target, view::ViewArgs};
 use crate::{
     client::{ask, change},
     error::Failure,
@@ -34,7 +34,7 @@ pub(super) enum Verb {
     /// Change settings atomically. A bare number is in the unit of the key's suffix; times and rates accept units.
     #[command(after_help = "Example:\n  pflex settings set liveness.silence_ms=5000 rebuild.delay_ms=30min")]
     Set {
-        #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_assignment)]
         settings: Vec<SettingChange>,
     },
     /// Reset settings to their defaults.
@@ -45,19 +45,19 @@ pub(super) enum Verb {
     },
 }
 
-fn assignment(text: &str) -> Result<SettingChange, String> {
+fn parse_assignment(text: &str) -> Result<SettingChange, String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, like liveness.silence_ms=5000")?;
     let SettingValue { value, note } = parse_setting(key, value)?;
     print_note(note);
     Ok(SettingChange { key: key.to_owned(), value, to_default: false })
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let changes = match verb {
         Verb::List { view } => {
             return view
-                .show(tool, async || {
+                .show(env, async || {
                     let fresh = view.freshness();
                     let request = SettingsRequest { stale: fresh.is_stale() };
                     Ok(document(&ask!(session, "list settings", fresh, InsightClient.settings(request))?))
@@ -68,7 +68,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Reset { keys } => keys.into_iter().map(|key| SettingChange { key, value: 0, to_default: true }).collect(),
     };
     let request = ChangeSettingsRequest { request: None, changes };
-    tool.print(&document(&change!(session, "change settings", InsightClient.change_settings(request))?))
+    env.print(&document(&change!(session, "change settings", InsightClient.change_settings(request))?))
 }
 
 fn document(reply: &SettingsReply) -> Document {

@@ -15,13 +15,13 @@ use pflex_common::{
 };
 use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
 
-use super::{Target, Tool, cluster, names, view::ViewArgs, vitals};
+use super::{CommandEnv, Target, cluster, names, view::ViewArgs, vitals};
 use crate::{
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
     local,
     output::{self, Document, Format, Record, Value},
-    probe::{self, Answer},
+    probe::{self, ProbeResult},
     units::format_size,
 };
 
@@ -30,7 +30,7 @@ const STATS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for probing the servers: enough for a healthy one under load, and below the MDM's 3 s detection time.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// IO statistics are shown for at most this many clients, to fit one screen.
-const MOST_CLIENTS: usize = 8;
+const MAX_CLIENTS: usize = 8;
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  pflex status --watch\n  pflex status --check || echo \"exit status 8: degraded\"")]
@@ -44,22 +44,22 @@ pub(super) struct Args {
     check: bool,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<Exit, Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
+    let session = env.session()?;
     let healthy = std::cell::Cell::new(true);
     args.view
         .repeat(async || {
             let servers = servers(&session, args.view.freshness()).await?;
-            let suspects = suspects(&servers, session.tls()).await;
+            let suspects = probe_servers(&servers, session.tls()).await;
             // Fetched after the probes: a server that answered has registered, so the status covers its current
             // incarnation.
-            let mut status = cluster::fetch(&session, args.view.freshness()).await?;
-            suspect(&mut status, suspects);
+            let mut status = cluster::fetch_status(&session, args.view.freshness()).await?;
+            add_probe_failures(&mut status, suspects);
             healthy.set(is_healthy(&status));
             let io = client_stats(&status, session.tls()).await;
-            match tool.format(Format::Table) {
+            match env.format(Format::Table) {
                 Format::Table | Format::Wide => {
-                    let mut text = screen(&status, &servers, &io, output::colours());
+                    let mut text = render_status(&status, &servers, &io, output::colours());
                     if let Some(warning) = local::directory_warning(&cluster::cluster_id(&status)) {
                         let warning = escape::line(&warning);
                         writeln!(text, "{:<11}{warning}", "processes:").expect("writing to a string does not fail");
@@ -82,37 +82,39 @@ pub(super) fn is_healthy(status: &ClusterStatus) -> bool {
 
 /// Lists the servers. Their `alive` flag reflects a failure within 3 s; the component status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
-    let reply = ask!(session, "list servers", fresh, AdminClient.list_sds(names::all(fresh)))?;
+    let reply = ask!(session, "list servers", fresh, AdminClient.list_sds(names::list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
 }
 
 /// Probes the servers that the MDM considers active, and returns a warning for each that does not answer.
-async fn suspects(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
-    let asking = servers.iter().filter(|server| server.alive).filter_map(|server| {
+async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
+    let probes = servers.iter().filter(|server| server.alive).filter_map(|server| {
         let endpoint: Endpoint = server.addresses.as_ref()?.management.parse().ok()?;
         let object = format!("sds {}", server.name);
         let tls = tls.clone();
         Some(tokio::spawn(async move {
             let why = match probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
-                Answer::Nobody => {
+                ProbeResult::Refused => {
                     format!("connection refused at its management port {endpoint}; the MDM has not marked it down yet")
                 }
-                Answer::Silent => format!("not responding at its management port {endpoint}; it may be starting"),
+                ProbeResult::Unresponsive => {
+                    format!("not responding at its management port {endpoint}; it may be starting")
+                }
                 // If this host has no route to the server, defer to the MDM.
-                Answer::Serves(_) | Answer::Unreachable => return None,
+                ProbeResult::Serving(_) | ProbeResult::Unreachable => return None,
             };
             Some(Reason { object, severity: "warning".to_owned(), why })
         }))
     });
     let mut suspects = Vec::new();
-    for task in asking.collect::<Vec<_>>() {
+    for task in probes.collect::<Vec<_>>() {
         suspects.extend(task.await.ok().flatten());
     }
     suspects
 }
 
 /// Adds failed probes to the health reasons, except for servers that the MDM already reports.
-fn suspect(status: &mut ClusterStatus, suspects: Vec<Reason>) {
+fn add_probe_failures(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     for suspect in suspects {
         if !status.reasons.iter().any(|reason| reason.object == suspect.object) {
             status.reasons.push(suspect);
@@ -131,27 +133,27 @@ struct ClientIo {
 
 async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo> {
     let clients = status.components.iter().filter(|component| component.kind() == ComponentKind::Sdc);
-    let asking = clients.take(MOST_CLIENTS).filter_map(|component| {
+    let probes = clients.take(MAX_CLIENTS).filter_map(|component| {
         let endpoint: Endpoint = component.addresses.as_ref()?.management.parse().ok()?;
         let name = component.name.clone();
         let tls = tls.clone();
         Some(tokio::spawn(async move {
             match probe::client(endpoint, STATS_TIMEOUT, &tls).await {
-                Answer::Serves(stats) => Some(ClientIo { name, stats }),
-                Answer::Nobody | Answer::Silent | Answer::Unreachable => None,
+                ProbeResult::Serving(stats) => Some(ClientIo { name, stats }),
+                ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
             }
         }))
     });
     let mut answers = Vec::new();
     // Spawn all probes before awaiting any, so that their timeouts overlap.
-    for task in asking.collect::<Vec<_>>() {
+    for task in probes.collect::<Vec<_>>() {
         answers.extend(task.await.ok().flatten());
     }
     answers
 }
 
-fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: bool) -> String {
-    let mut text = format!("{:<11}{}\n", "health:", verdict(status, colours));
+fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: bool) -> String {
+    let mut text = format!("{:<11}{}\n", "health:", render_health(status, colours));
     let mut line = |key: &str, value: String| {
         let key = if key.is_empty() { String::new() } else { format!("{key}:") };
         writeln!(text, "{key:<11}{}", escape::line(&value)).expect("writing to a string does not fail");
@@ -173,19 +175,19 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
         let mut rows = status.components.iter().filter(|row| row.kind() == ComponentKind::Sds);
         rows.any(|row| row.name == server.name && row.status == "NEVER-SEEN")
     };
-    let awaited = named(servers.iter().filter(|server| !server.alive).filter(never_seen));
-    let lost = named(servers.iter().filter(|server| !server.alive && !never_seen(server)));
-    let doubted = named(servers.iter().filter(|server| server.alive && is_doubted(status, server)));
-    let alive = servers.len() - lost.len() - awaited.len() - doubted.len();
+    let never_started = server_names(servers.iter().filter(|server| !server.alive).filter(never_seen));
+    let lost = server_names(servers.iter().filter(|server| !server.alive && !never_seen(server)));
+    let suspect_names = server_names(servers.iter().filter(|server| server.alive && has_health_reason(status, server)));
+    let alive = servers.len() - lost.len() - never_started.len() - suspect_names.len();
     let list = |what: &str, names: &[&str]| {
         if names.is_empty() { String::new() } else { format!("; {what}: {}", names.join(", ")) }
     };
-    let maintained = named(servers.iter().filter(|server| server.maintenance_since_ms.is_some()));
+    let maintained = server_names(servers.iter().filter(|server| server.maintenance_since_ms.is_some()));
     let prepares = |server: &&Sds| server.maintenance_since_ms.is_none() && server.protected_since_ms.is_some();
-    let prepared = list("entering maintenance", &named(servers.iter().filter(prepares)));
-    let (all, lost, doubted) = (servers.len(), list("down", &lost), list("suspect", &doubted));
-    let (maintained, awaited) = (list("in maintenance", &maintained), list("never seen", &awaited));
-    line("servers", format!("{alive} of {all} active{lost}{awaited}{doubted}{prepared}{maintained}"));
+    let prepared = list("entering maintenance", &server_names(servers.iter().filter(prepares)));
+    let (all, lost, suspect_names) = (servers.len(), list("down", &lost), list("suspect", &suspect_names));
+    let (maintained, never_started) = (list("in maintenance", &maintained), list("never seen", &never_started));
+    line("servers", format!("{alive} of {all} active{lost}{never_started}{suspect_names}{prepared}{maintained}"));
     let clients: Vec<_> = status.components.iter().filter(|row| row.kind() == ComponentKind::Sdc).collect();
     let active = clients.iter().filter(|client| client.status == "ACTIVE").count();
     line("clients", format!("{active} of {} active", clients.len()));
@@ -199,15 +201,15 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
             status.writable_bytes.map(|left| format!(", {} left", format_size(left))).unwrap_or_default()
         ),
     );
-    line("PGs", groups(status));
-    if let Some(words) = rebuilds(status) {
+    line("PGs", pg_summary(status));
+    if let Some(words) = rebuild_summary(status) {
         line("rebuild", words);
     }
     for client in io {
         line("io", client_line(client));
     }
     for component in status.components.iter().filter(|component| component.status != "ACTIVE") {
-        let heard = vitals::heard(component);
+        let heard = vitals::last_seen(component);
         let heard = if heard.is_empty() { heard } else { format!(", last seen {heard}") };
         line("inactive", format!("{} is {}{heard}", vitals::display_name(component), state_label(&component.status)));
     }
@@ -220,7 +222,7 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
 }
 
 /// Summarizes the running and waiting rebuilds, if there are any.
-fn rebuilds(status: &ClusterStatus) -> Option<String> {
+fn rebuild_summary(status: &ClusterStatus) -> Option<String> {
     let (running, waiting) = (status.rebuilds_running, status.rebuilds_waiting);
     let pools = |n: u32| if n == 1 { "1 pool".to_owned() } else { format!("{n} pools") };
     let who = match (running, waiting) {
@@ -233,16 +235,16 @@ fn rebuilds(status: &ClusterStatus) -> Option<String> {
     Some(format!("{who}; {done} of {} PGs done (`pflex rebuild list`)", left + done))
 }
 
-fn named<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
+fn server_names<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
     servers.map(|server| server.name.as_str()).collect()
 }
 
 /// Whether a health reason names this server.
-fn is_doubted(status: &ClusterStatus, server: &Sds) -> bool {
+fn has_health_reason(status: &ClusterStatus, server: &Sds) -> bool {
     status.reasons.iter().any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
 }
 
-fn verdict(status: &ClusterStatus, colours: bool) -> String {
+fn render_health(status: &ClusterStatus, colours: bool) -> String {
     let colour = match status.health.as_str() {
         "ok" => "32",
         "degraded" => "33",
@@ -322,7 +324,7 @@ fn volume_rows(client: &ClientIo) -> Vec<Value> {
 }
 
 /// Counts the placement groups by state.
-fn groups(status: &ClusterStatus) -> String {
+fn pg_summary(status: &ClusterStatus) -> String {
     let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, pgs_unassigned, .. } = *status;
     let whole = [pgs_degraded, pgs_unavailable, pgs_unassigned].into_iter().fold(pgs, u32::saturating_sub);
     let unassigned = if pgs_unassigned > 0 { format!(", {pgs_unassigned} unassigned") } else { String::new() };
@@ -350,17 +352,17 @@ mod tests {
     }
 
     #[test]
-    fn groups_without_devices_are_not_counted_as_whole() {
+    fn unassigned_pgs_are_not_counted_as_active() {
         let status = ClusterStatus { pgs_unassigned: 8, ..status() };
-        assert_eq!(groups(&status), "16 active, 40 degraded, 0 unavailable, 8 unassigned");
+        assert_eq!(pg_summary(&status), "16 active, 40 degraded, 0 unavailable, 8 unassigned");
     }
 
     #[test]
-    fn the_verdict_comes_first_and_its_reasons_next() {
+    fn health_comes_first_and_its_reasons_next() {
         let lost = Sds { name: "sds1".into(), ..Sds::default() };
         let alive = Sds { name: "sds2".into(), alive: true, ..Sds::default() };
         let mut status = status();
-        let screen = screen(&status, &[lost, alive.clone()], &[], false);
+        let screen = render_status(&status, &[lost, alive.clone()], &[], false);
         let mut lines = screen.lines();
         assert_eq!(lines.next(), Some("health:    degraded"));
         assert_eq!(lines.next().map(str::trim), Some("warning: sds sds1: it is down"));
@@ -372,45 +374,45 @@ mod tests {
         let row = Component { name: "sds3".into(), status: "NEVER-SEEN".into(), ..Component::default() };
         let row = Component { kind: ComponentKind::Sds.into(), ..row };
         let awaits = ClusterStatus { components: vec![row], ..status.clone() };
-        let awaits = super::screen(&awaits, &[added, alive.clone()], &[], false);
+        let awaits = super::render_status(&awaits, &[added, alive.clone()], &[], false);
         assert!(awaits.contains("1 of 2 active; never seen: sds3"), "{awaits}");
         let silent = Sds { name: "sds1".into(), ..alive.clone() };
-        let resting = Sds { maintenance_since_ms: Some(1), ..alive.clone() };
-        let resting = super::screen(&status, &[resting], &[], false);
-        assert!(resting.contains("in maintenance: sds2"), "{resting}");
+        let in_maintenance = Sds { maintenance_since_ms: Some(1), ..alive.clone() };
+        let in_maintenance = super::render_status(&status, &[in_maintenance], &[], false);
+        assert!(in_maintenance.contains("in maintenance: sds2"), "{in_maintenance}");
         status.reasons[0].why = "it does not answer".into();
-        let screen = super::screen(&status, &[silent, alive], &[], false);
+        let screen = super::render_status(&status, &[silent, alive], &[], false);
         assert!(screen.contains("1 of 2 active; suspect: sds1"), "{screen}");
     }
 
     #[test]
-    fn a_server_that_does_not_answer_is_against_health_and_is_named_once() {
+    fn an_unresponsive_server_degrades_health_and_is_listed_once() {
         let reason = |why: &str| Reason { object: "sds sds1".into(), severity: "warning".into(), why: why.into() };
         let mut healthy = ClusterStatus { health: "ok".into(), ..ClusterStatus::default() };
-        suspect(&mut healthy, vec![]);
+        add_probe_failures(&mut healthy, vec![]);
         assert!(is_healthy(&healthy));
-        suspect(&mut healthy, vec![reason("connection refused")]);
+        add_probe_failures(&mut healthy, vec![reason("connection refused")]);
         assert_eq!((healthy.health.as_str(), healthy.reasons.len()), ("degraded", 1));
         let mut known = status();
-        suspect(&mut known, vec![reason("connection refused")]);
+        add_probe_failures(&mut known, vec![reason("connection refused")]);
         assert_eq!(known.reasons, [reason("it is down")], "the MDM has noticed meanwhile");
         let mut critical = ClusterStatus { health: "critical".into(), ..ClusterStatus::default() };
-        suspect(&mut critical, vec![reason("connection refused")]);
+        add_probe_failures(&mut critical, vec![reason("connection refused")]);
         assert_eq!(critical.health, "critical", "never better than what the MDM says");
     }
 
     #[test]
-    fn a_rebuild_is_one_line_and_none_is_no_line() {
+    fn the_rebuild_line_appears_only_during_a_rebuild() {
         let mut status = status();
-        assert!(!screen(&status, &[], &[], false).contains("rebuild"));
+        assert!(!render_status(&status, &[], &[], false).contains("rebuild"));
         (status.rebuilds_running, status.rebuilds_waiting) = (1, 0);
         (status.rebuild_groups_left, status.rebuild_groups_done) = (40, 24);
-        let shown = screen(&status, &[], &[], false);
+        let shown = render_status(&status, &[], &[], false);
         assert!(shown.contains("rebuild:   1 pool running; 24 of 64 PGs done"), "{shown}");
         status.rebuilds_waiting = 2;
-        assert!(screen(&status, &[], &[], false).contains("1 pool running, 2 waiting; "));
+        assert!(render_status(&status, &[], &[], false).contains("1 pool running, 2 waiting; "));
         status.rebuilds_running = 0;
-        assert!(screen(&status, &[], &[], false).contains("2 pools waiting; "));
+        assert!(render_status(&status, &[], &[], false).contains("2 pools waiting; "));
     }
 
     #[test]

@@ -9,9 +9,9 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
-    names::{Names, one, only},
+    CommandEnv, Target,
+    complete::NameKind,
+    names::{Names, expect_one, list_named},
     view::ViewArgs,
 };
 use crate::{
@@ -37,7 +37,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex token list --volume demo --limit 10")]
     List {
         /// Only tokens for this volume.
-        #[arg(long, value_name = "NAME", add = Of::Volumes.candidates())]
+        #[arg(long, value_name = "NAME", add = NameKind::Volumes.candidates())]
         volume: Option<String>,
         /// Maximum number of tokens to list.
         #[arg(long, default_value_t = DEFAULT_LIMIT, value_parser = clap::value_parser!(u32).range(1..))]
@@ -72,11 +72,11 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::List { volume, limit, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let volume_id = match &volume {
                     Some(name) => volume_id(&session, fresh, name).await?,
@@ -88,7 +88,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             .await
         }
         Verb::Show { id, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let request = ListTokensRequest { token_id: id, limit: 1, ..ListTokensRequest::default() };
                 let found = rows(&session, &format!("show token {id}"), view.freshness(), request).await?;
                 let missing =
@@ -98,24 +98,24 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             .await
         }
         Verb::Refused { view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let request = ListBadTokensRequest { stale: fresh.is_stale() };
                 let reply = ask!(session, "list refused tokens", fresh, RefusedTokensClient.list(request))?;
                 let (sdcs, sds) = (Names::sdcs(&session, fresh).await?, Names::sds(&session, fresh).await?);
-                let rows = reply.rows.iter().map(|row| refused(row, &sdcs, &sds, reply.log_time_ms));
+                let rows = reply.rows.iter().map(|row| refused_record(row, &sdcs, &sds, reply.log_time_ms));
                 Ok(Document::List("sources of refused tokens", rows.collect()))
             })
             .await
         }
         Verb::Audit { view } => {
             let broken_at = Cell::new(0);
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuditTokensRequest { stale: fresh.is_stale() };
                 let reply = ask!(session, "audit the tokens", fresh, TokensClient.audit(request))?;
                 broken_at.set(reply.broken_at);
-                Ok(Document::One(audited(&reply)))
+                Ok(Document::One(audit_record(&reply)))
             })
             .await?;
             match broken_at.get() {
@@ -139,10 +139,10 @@ async fn rows(
 }
 
 /// One row per client and address. The row that aggregates the remaining senders has neither.
-fn refused(row: &BadTokensRow, sdcs: &Names, sds: &Names, now_log_ms: u64) -> Record {
+fn refused_record(row: &BadTokensRow, sdcs: &Names, sds: &Names, now_log_ms: u64) -> Record {
     let BadTokens { sdc_id, address, forged, expired, revoked, replayed, foreign, unknown_key } =
         row.refused.clone().unwrap_or_default();
-    let sdc = if address.is_empty() { String::new() } else { sdcs.of(sdc_id) };
+    let sdc = if address.is_empty() { String::new() } else { sdcs.name_of(sdc_id) };
     Record::new(format!("{sdc}@{address}"))
         .column("sdc", "SDC", sdc)
         .column("address", "ADDRESS", address)
@@ -152,13 +152,13 @@ fn refused(row: &BadTokensRow, sdcs: &Names, sds: &Names, now_log_ms: u64) -> Re
         .column("unknown_key", "UNKNOWN KEY", unknown_key)
         .column("expired", "EXPIRED", expired)
         .column("revoked", "REVOKED", revoked)
-        .column("by", "LAST BY", sds.of(row.sds_id))
+        .column("by", "LAST BY", sds.name_of(row.sds_id))
         .column("since_last_ms", "LAST MS AGO", now_log_ms.saturating_sub(row.last_log_ms))
         .hidden("first_log_ms", row.first_log_ms)
         .hidden("last_log_ms", row.last_log_ms)
 }
 
-fn audited(reply: &AuditTokensReply) -> Record {
+fn audit_record(reply: &AuditTokensReply) -> Record {
     let chain = match reply.broken_at {
         0 => Value::labelled_state("holds", "intact"),
         id => format!("breaks at token {id}").into(),
@@ -176,8 +176,8 @@ fn audited(reply: &AuditTokensReply) -> Record {
 
 async fn volume_id(session: &Session, fresh: Freshness, name: &str) -> Result<u64, Failure> {
     let what = format!("find volume {name}");
-    let reply = ask!(session, &what, fresh, AdminClient.list_volumes(one(fresh, name)))?;
-    Ok(only(reply.volumes, "volume", name)?.id)
+    let reply = ask!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
+    Ok(expect_one(reply.volumes, "volume", name)?.id)
 }
 
 /// Log time is not wall-clock time, so tables show the remaining lifetime; data formats add the raw log times.
@@ -185,7 +185,7 @@ fn record(row: &TokenRow, sdcs: &Names, now_log_ms: u64) -> Record {
     let usage = row.r#use.unwrap_or_default();
     Record::new(row.token_id)
         .column("id", "ID", row.token_id)
-        .column("sdc", "SDC", sdcs.of(row.sdc_id))
+        .column("sdc", "SDC", sdcs.name_of(row.sdc_id))
         .column("volume_id", "VOLUME ID", row.volume_id)
         .column("state", "STATE", &row.state)
         .wide("key_id", "KEY", row.key_id)

@@ -8,7 +8,7 @@ use pflex_proto::pb::{
     discovery_client::DiscoveryClient, topology_client::TopologyClient,
 };
 
-use super::{Target, Tool, names::all, view::ViewArgs, vitals};
+use super::{CommandEnv, Target, names::list_all, view::ViewArgs, vitals};
 use crate::{
     client::{Freshness, Session, ask},
     error::Failure,
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The tree lists at most this many volumes per pool and counts the rest.
-const LISTED: usize = 32;
+const MAX_LISTED_VOLUMES: usize = 32;
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  pflex topology\n  pflex topology --watch\n  pflex topology -o json")]
@@ -28,12 +28,12 @@ pub(super) struct Args {
     view: ViewArgs,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let view = args.view;
     view.repeat(async || {
         let tree = tree(&session, view.freshness()).await?;
-        match tool.format(Format::Table) {
+        match env.format(Format::Table) {
             Format::Table | Format::Wide => output::write_out(&tree.text()),
             format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
                 let record = Record::new(&tree.name)
@@ -100,7 +100,7 @@ impl Node {
 }
 
 async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
-    let request: ListRequest = all(fresh);
+    let request: ListRequest = list_all(fresh);
     let what = "show the topology";
     let registry = ask!(session, what, fresh, DiscoveryClient.topology(TopologyRequest { stale: fresh.is_stale() }))?;
     let domains = ask!(session, what, fresh, AdminClient.list_domains(request.clone()))?.domains;
@@ -113,7 +113,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
     let mut root = Node::new("cluster", id, format!("revision {}", registry.revision));
     let of_kind = |kind: ComponentKind| registry.components.iter().filter(move |row| row.kind() == kind);
     let component = |kind: &'static str, row: &Component| {
-        let note = [vitals::machine(row), vitals::heard(row)];
+        let note = [vitals::describe_host(row), vitals::last_seen(row)];
         Node::new(kind, &row.name, note.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", "))
             .with_status(&row.status)
     };
@@ -127,7 +127,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
             let mut pool_node = Node::new("pool", &pool.name, note);
             let inside: Vec<_> =
                 volumes.iter().filter(|volume| volume.pool_id == pool.id && volume.snapshot_of == 0).collect();
-            for volume in inside.iter().take(LISTED) {
+            for volume in inside.iter().take(MAX_LISTED_VOLUMES) {
                 let name = |id| of_kind(ComponentKind::Sdc).find(|row| row.id == id).map(|row| row.name.clone());
                 let mapped: Vec<String> = volume.mappings.iter().filter_map(|m| name(m.sdc_id)).collect();
                 let mapped =
@@ -138,7 +138,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
                     format!("{}{mapped}", format_size(volume.size_bytes)),
                 ));
             }
-            if let Some(more) = inside.len().checked_sub(LISTED).filter(|more| *more > 0) {
+            if let Some(more) = inside.len().checked_sub(MAX_LISTED_VOLUMES).filter(|more| *more > 0) {
                 pool_node.children.push(Node::new("and", format!("{more} more volumes"), ""));
             }
             node.children.push(pool_node);

@@ -9,10 +9,10 @@ use pflex_proto::{
     roles::Role,
 };
 
-use super::{Target, Tool, names::only, view::ViewArgs};
+use super::{CommandEnv, Target, names::expect_one, view::ViewArgs};
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     password::PasswordArgs,
@@ -39,7 +39,7 @@ pub(super) enum RoleArg {
 }
 
 impl RoleArg {
-    pub(super) const fn message(self) -> UserRole {
+    pub(super) const fn to_proto(self) -> UserRole {
         match self {
             Self::Monitor => UserRole::Monitor,
             Self::Operator => UserRole::Operator,
@@ -104,36 +104,38 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let fresh = Freshness::Linearizable;
     match verb {
         Verb::Create { name, role, password, if_not_exists } => {
             let exists = if_not_exists && rows(&session, fresh).await?.iter().any(|user| user.name == name);
             if !exists {
                 let password = password.ask_new(&name)?;
-                let role = role.message().into();
+                let role = role.to_proto().into();
                 let request = CreateUserRequest { request: None, name: name.clone(), password, role };
                 change!(session, &format!("create user {name}"), UsersClient.create_user(request))?;
             }
-            tool.print(&page(&session, fresh, &name).await?)
+            env.print(&fetch_document(&session, fresh, &name).await?)
         }
         Verb::List { view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let users = rows(&session, view.freshness()).await?;
                 Ok(Document::List("users", users.iter().map(record).collect()))
             })
             .await
         }
-        Verb::Show { name, view } => view.show(tool, async || page(&session, view.freshness(), &name).await).await,
+        Verb::Show { name, view } => {
+            view.show(env, async || fetch_document(&session, view.freshness(), &name).await).await
+        }
         Verb::Set { name, role, disabled } => {
             if role.is_none() && disabled.is_none() {
                 return Err(Failure::new(Exit::Usage, "nothing to change").remedy("give --role or --disabled"));
             }
-            let role = role.map(|role| role.message().into());
+            let role = role.map(|role| role.to_proto().into());
             let request = ChangeUserRequest { name: name.clone(), role, disabled, ..ChangeUserRequest::default() };
             change!(session, &format!("change user {name}"), UsersClient.change_user(request))?;
-            tool.print(&page(&session, fresh, &name).await?)
+            env.print(&fetch_document(&session, fresh, &name).await?)
         }
         Verb::Passwd { name, password } => {
             // Administrators do not need the old password; the cluster requires it from everyone else.
@@ -146,11 +148,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             Ok(())
         }
         Verb::Delete { name, confirm: args } => {
-            page(&session, fresh, &name).await?;
+            fetch_document(&session, fresh, &name).await?;
             let (what, action) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
             let request = DeleteUserRequest { request: None, name: name.clone() };
             let delete = async |session: &Session| change!(session, &what, UsersClient.delete_user(request));
-            if confirmed(&session, args, &action, &name, delete).await?.is_some() {
+            if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("user {name} is deleted");
             }
             Ok(())
@@ -169,16 +171,16 @@ async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<UserRow>, Failu
     Ok(ask!(session, "list users", fresh, UsersClient.list_users(request))?.users)
 }
 
-async fn page(session: &Session, fresh: Freshness, name: &str) -> Result<Document, Failure> {
+async fn fetch_document(session: &Session, fresh: Freshness, name: &str) -> Result<Document, Failure> {
     let found: Vec<UserRow> = rows(session, fresh).await?.into_iter().filter(|user| user.name == name).collect();
-    Ok(Document::One(record(&only(found, "user", name)?)))
+    Ok(Document::One(record(&expect_one(found, "user", name)?)))
 }
 
 fn record(user: &UserRow) -> Record {
     let time = |ms| if ms == 0 { Value::Null } else { Value::Time(ms) };
     Record::new(&user.name)
         .column("name", "NAME", &user.name)
-        .column("role", "ROLE", role_word(user.role))
+        .column("role", "ROLE", role_name(user.role))
         .column("disabled", "DISABLED", user.disabled)
         .column("last_login_at", "LAST LOGIN", time(user.last_login_at_ms))
         .column("logins", "LOGINS", user.sessions)
@@ -187,6 +189,6 @@ fn record(user: &UserRow) -> Record {
 }
 
 /// The role's display name; `none` for a role that only a newer cluster knows.
-pub(super) fn role_word(role: i32) -> &'static str {
-    UserRole::try_from(role).ok().and_then(Role::from_message).map_or("none", Role::word)
+pub(super) fn role_name(role: i32) -> &'static str {
+    UserRole::try_from(role).ok().and_then(Role::from_message).map_or("none", Role::label)
 }

@@ -9,7 +9,7 @@ use crate::{
     units::parse_timeout,
 };
 
-use super::Tool;
+use super::CommandEnv;
 
 /// Flags of every list, show and status.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -31,19 +31,19 @@ impl ViewArgs {
     /// Prints the fetched document once, or repeatedly with `--watch`.
     pub(super) async fn show(
         &self,
-        tool: &Tool,
-        make: impl AsyncFn() -> Result<Document, Failure>,
+        env: &CommandEnv,
+        fetch: impl AsyncFn() -> Result<Document, Failure>,
     ) -> Result<(), Failure> {
-        self.repeat(async || tool.print(&make().await?)).await
+        self.repeat(async || env.print(&fetch().await?)).await
     }
 
     /// Runs the closure once, or repeatedly with `--watch`. There a failure is printed and the loop continues, so that
     /// a leader failover can be watched.
-    pub(super) async fn repeat(&self, picture: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
-        let Some(period) = self.watch else { return picture().await };
+    pub(super) async fn repeat(&self, render: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
+        let Some(period) = self.watch else { return render().await };
         loop {
             output::clear_screen()?;
-            if let Err(failure) = picture().await {
+            if let Err(failure) = render().await {
                 eprintln!("error: {failure}");
             }
             tokio::select! {

@@ -35,11 +35,11 @@ pub(super) fn display_name(component: &Component) -> String {
 }
 
 /// The time since the last heartbeat, like `3 s ago`; empty if the answering MDM does not know it.
-pub(super) fn heard(component: &Component) -> String {
-    component.heard_ms_ago.map_or_else(String::new, ago)
+pub(super) fn last_seen(component: &Component) -> String {
+    component.heard_ms_ago.map_or_else(String::new, format_ago)
 }
 
-fn ago(ms: u64) -> String {
+fn format_ago(ms: u64) -> String {
     if ms < 1_000 { "now".to_owned() } else { format!("{} ago", age(ms)) }
 }
 
@@ -49,7 +49,7 @@ pub(super) fn age(ms: u64) -> String {
 }
 
 /// Failure counts for the last minute, hour and day: `1/4/4`.
-pub(super) fn oscillation(component: &Component) -> String {
+pub(super) fn format_failure_counts(component: &Component) -> String {
     let counts = component.oscillation.unwrap_or_default();
     format!("{}/{}/{}", counts.minute, counts.hour, counts.day)
 }
@@ -66,10 +66,10 @@ pub(super) fn columns(record: Record, component: &Component) -> Record {
     let until = Some(component.kept_out_until_log_ms).filter(|until| *until != 0);
     record
         .detail("why", "WHY", &component.why)
-        .detail("heard", "LAST SEEN", heard(component))
+        .detail("heard", "LAST SEEN", last_seen(component))
         .hidden("heard_ms_ago", component.heard_ms_ago)
         .hidden("since_log_ms", component.since_log_ms)
-        .detail("losses", "FAILURES 1M/1H/1D", oscillation(component))
+        .detail("losses", "FAILURES 1M/1H/1D", format_failure_counts(component))
         .hidden("losses_minute", counts.minute)
         .hidden("losses_hour", counts.hour)
         .hidden("losses_day", counts.day)
@@ -86,7 +86,7 @@ pub(super) fn columns(record: Record, component: &Component) -> Record {
 }
 
 /// Fetches a component's recent registrations (process starts), newest first.
-pub(super) async fn starts(
+pub(super) async fn fetch_registrations(
     session: &Session,
     kind: ComponentKind,
     name: &str,
@@ -99,7 +99,7 @@ pub(super) async fn starts(
 }
 
 /// Adds a component's recent starts to its record.
-pub(super) fn with_starts(record: Record, starts: &[RegistrationRow]) -> Record {
+pub(super) fn with_registrations(record: Record, starts: &[RegistrationRow]) -> Record {
     let value = |start: &RegistrationRow| {
         Value::Object(vec![
             ("count", start.count.into()),
@@ -118,7 +118,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Describes a component's host in one line, for `pflex topology`.
-pub(super) fn machine(component: &Component) -> String {
+pub(super) fn describe_host(component: &Component) -> String {
     let Some(host) = component.host.as_ref().filter(|host| !host.host_name.is_empty()) else { return String::new() };
     format!("{} ({}, {} cores, {})", host.host_name, host.os, host.cores, format_size(host.memory_bytes))
 }
@@ -132,13 +132,13 @@ mod tests {
     #[test]
     fn ages_and_counters_are_short() {
         let texts = ["now", "now", "1 s ago", "61 s ago", "2m ago", "3h ago", "9d ago"];
-        assert_eq!([0, 999, 1_500, 61_000, 120_000, 3 * 3_600_000, 9 * 86_400_000].map(ago), texts);
+        assert_eq!([0, 999, 1_500, 61_000, 120_000, 3 * 3_600_000, 9 * 86_400_000].map(format_ago), texts);
         let oscillation_of = |minute, hour, day| Component {
             oscillation: Some(Oscillation { minute, hour, day }),
             ..Component::default()
         };
-        assert_eq!(oscillation(&oscillation_of(1, 4, 9)), "1/4/9");
+        assert_eq!(format_failure_counts(&oscillation_of(1, 4, 9)), "1/4/9");
         assert!(is_flapping(&oscillation_of(0, 3, 3)) && !is_flapping(&oscillation_of(2, 2, 9)));
-        assert_eq!(heard(&Component::default()), "", "only the leader knows the last heartbeat");
+        assert_eq!(last_seen(&Component::default()), "", "only the leader knows the last heartbeat");
     }
 }

@@ -3,7 +3,7 @@
 use pflex_common::{display::state_label, escape};
 use pflex_proto::pb::{Cause, Explanation, WhyRequest, insight_client::InsightClient};
 
-use super::{Target, Tool, view::ViewArgs};
+use super::{CommandEnv, Target, view::ViewArgs};
 use crate::{
     client::ask,
     error::Failure,
@@ -23,8 +23,8 @@ pub(super) struct Args {
     view: ViewArgs,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     let object = args.object.join(" ");
     let what = format!("explain {object}");
     let view = args.view;
@@ -32,10 +32,10 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
         let fresh = view.freshness();
         let request = WhyRequest { stale: fresh.is_stale(), object: object.clone() };
         let reply = ask!(session, &what, fresh, InsightClient.why(request))?;
-        match tool.format(Format::Table) {
+        match env.format(Format::Table) {
             // Explanations are sentences, so they are printed as text instead of a table.
             Format::Table | Format::Wide => {
-                output::write_out(&reply.explanations.iter().map(page).collect::<Vec<_>>().join("\n"))
+                output::write_out(&reply.explanations.iter().map(render_explanation).collect::<Vec<_>>().join("\n"))
             }
             format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
                 let records = reply.explanations.iter().map(record).collect();
@@ -46,7 +46,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
     .await
 }
 
-fn page(explanation: &Explanation) -> String {
+fn render_explanation(explanation: &Explanation) -> String {
     let mut text = format!("{} is {}\n", explanation.object, escape::line(state_label(&explanation.state)));
     for cause in &explanation.causes {
         text.push_str(&format!("  {}{}\n", escape::line(&cause.what), origin(cause)));

@@ -15,7 +15,7 @@ use pflex_sds::{daemon::SdsError, store::OpenError as DeviceError};
 use crate::error::{Exit, Failure};
 
 /// Formats the whole cause chain, because a log reader cannot rerun with `-v`.
-pub(super) fn ended(who: &str, error: &(dyn Error + 'static)) -> Failure {
+pub(super) fn fatal_error(who: &str, error: &(dyn Error + 'static)) -> Failure {
     let mut line = format!("{who}: {error}");
     let mut exit = Exit::Failed;
     let mut next = Some(error);
@@ -41,28 +41,28 @@ fn status_of(error: &(dyn Error + 'static)) -> Exit {
         };
     }
     let conflict = if let Some(error) = error.downcast_ref::<MdmError>() {
-        mdm_conflict(error)
+        is_mdm_conflict(error)
     } else if let Some(error) = error.downcast_ref::<SdcError>() {
         matches!(
             error,
-            SdcError::OtherCluster { .. } | SdcError::Superseded { .. } | SdcError::Listen(ListenError::Taken { .. })
+            SdcError::OtherCluster { .. } | SdcError::Superseded { .. } | SdcError::Listen(ListenError::InUse { .. })
         )
     } else if let Some(error) = error.downcast_ref::<SdsError>() {
         matches!(
             error,
-            SdsError::OtherCluster { .. } | SdsError::Superseded { .. } | SdsError::Listen(ListenError::Taken { .. })
+            SdsError::OtherCluster { .. } | SdsError::Superseded { .. } | SdsError::Listen(ListenError::InUse { .. })
         )
     } else if let Some(error) = error.downcast_ref::<MgmtError>() {
-        matches!(error, MgmtError::Listen(ListenError::Taken { .. }))
+        matches!(error, MgmtError::Listen(ListenError::InUse { .. }))
     } else if let Some(error) = error.downcast_ref::<DeviceError>() {
-        device_conflict(error)
+        is_device_conflict(error)
     } else {
-        matches!(error.downcast_ref(), Some(ListenError::Taken { .. }))
+        matches!(error.downcast_ref(), Some(ListenError::InUse { .. }))
     };
     if conflict { Exit::Conflict } else { Exit::Failed }
 }
 
-fn device_conflict(error: &DeviceError) -> bool {
+fn is_device_conflict(error: &DeviceError) -> bool {
     match error {
         DeviceError::Busy { .. }
         | DeviceError::NotFormatted
@@ -71,7 +71,7 @@ fn device_conflict(error: &DeviceError) -> bool {
         | DeviceError::OtherServer { .. }
         | DeviceError::Incomplete { .. }
         | DeviceError::Removed { .. }
-        | DeviceError::Waits { .. }
+        | DeviceError::NotReady { .. }
         | DeviceError::NewerFormat { .. }
         | DeviceError::Misplaced { .. }
         | DeviceError::Thin { .. }
@@ -88,7 +88,7 @@ fn device_conflict(error: &DeviceError) -> bool {
     }
 }
 
-fn mdm_conflict(error: &MdmError) -> bool {
+fn is_mdm_conflict(error: &MdmError) -> bool {
     match error {
         MdmError::Store(error) | MdmError::Open(MdmOpenError::Store(error)) => match error {
             MdmStoreError::Missing { .. }
@@ -104,7 +104,7 @@ fn mdm_conflict(error: &MdmError) -> bool {
             | MdmStoreError::Mark(_)
             | MdmStoreError::Poisoned(_) => false,
         },
-        MdmError::OtherStore { .. } | MdmError::IdTaken { .. } | MdmError::Listen(ListenError::Taken { .. }) => true,
+        MdmError::OtherStore { .. } | MdmError::IdTaken { .. } | MdmError::Listen(ListenError::InUse { .. }) => true,
         MdmError::Open(_)
         | MdmError::Listen(_)
         | MdmError::Bootstrap(_)
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn the_last_line_has_all_causes_and_a_full_disk_is_a_conflict() {
         let error = Outer { path: "/d/x", source: io::Error::from_raw_os_error(28) };
-        let failure = ended("sds", &error);
+        let failure = fatal_error("sds", &error);
         assert_eq!(failure.exit(), Exit::Conflict);
         assert!(failure.to_string().starts_with("sds: cannot write /d/x: No space left"), "{failure}");
     }
@@ -135,14 +135,14 @@ mod tests {
     #[test]
     fn a_missing_disk_is_a_failure_after_which_systemd_restarts() {
         let error = SdsError::Device { path: "/dev/sdb".into(), source: DeviceError::Missing };
-        assert_eq!(ended("sds", &error).exit(), Exit::Failed);
+        assert_eq!(fatal_error("sds", &error).exit(), Exit::Failed);
     }
 
     #[test]
     fn a_store_of_a_newer_format_is_a_conflict_and_a_damaged_one_a_failure() {
         let newer = MdmStoreError::NewerFormat { path: "/d/STORE".into(), found: 2, known: 1 };
-        assert_eq!(ended("mdm", &MdmError::from(MdmOpenError::from(newer))).exit(), Exit::Conflict);
+        assert_eq!(fatal_error("mdm", &MdmError::from(MdmOpenError::from(newer))).exit(), Exit::Conflict);
         let damaged = MdmStoreError::Damaged { path: "/d/STORE".into(), what: "gone".into() };
-        assert_eq!(ended("mdm", &MdmError::from(damaged)).exit(), Exit::Failed);
+        assert_eq!(fatal_error("mdm", &MdmError::from(damaged)).exit(), Exit::Failed);
     }
 }

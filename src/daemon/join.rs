@@ -13,9 +13,9 @@ use std::{
 };
 
 use pflex_common::{
-    certificate::Part,
+    certificate::ProcessRole,
     durable,
-    mdm::{MdmClient, MdmError, Patience},
+    mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -27,7 +27,7 @@ use rcgen::KeyPair;
 use toml::{Table, Value};
 use uuid::Uuid;
 
-use super::{Certificates, DaemonArgs, name_certificates};
+use super::{Certificates, DaemonArgs, set_certificate_dir};
 use crate::{
     context::parse_members,
     error::{Exit, Failure},
@@ -35,20 +35,20 @@ use crate::{
 };
 
 /// Timeout of the join request; covers a Raft election and a slow link.
-const PATIENCE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default MDM ports.
-pub(crate) const MDM_API: u16 = 8_001;
-pub(crate) const MDM_RAFT: u16 = 8_002;
+pub(crate) const MDM_API_PORT: u16 = 8_001;
+pub(crate) const MDM_RAFT_PORT: u16 = 8_002;
 
 /// A join token and the MDMs to present it to.
 #[derive(Clone, Debug)]
-pub(crate) struct Invitation {
+pub(crate) struct JoinTarget {
     token: JoinToken,
     mdm: Vec<Endpoint>,
 }
 
-impl FromStr for Invitation {
+impl FromStr for JoinTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -89,8 +89,8 @@ pub(crate) struct DeviceArgs {
 
 /// Joins the cluster if requested and not done yet. Returns the arguments to run with, which then name the generated
 /// configuration.
-pub(super) fn settle(
-    part: Part,
+pub(super) fn join_if_needed(
+    part: ProcessRole,
     args: DaemonArgs,
     join: &JoinArgs,
     devices: &DeviceArgs,
@@ -100,13 +100,13 @@ pub(super) fn settle(
     let path = dir.join(format!("{part}.toml"));
     if !path.exists() {
         // Validate before the token is used up.
-        if part == Part::Sds && devices.device.is_empty() {
+        if part == ProcessRole::Sds && devices.device.is_empty() {
             let why = "a storage server needs at least one device to join";
             return Err(Failure::new(Exit::Usage, why).remedy("give --device PATH"));
         }
-        let invitation = crate::text_file::secret(invitation)?.parse::<Invitation>();
+        let invitation = crate::text_file::secret(invitation)?.parse::<JoinTarget>();
         let invitation = invitation.map_err(|why| Failure::new(Exit::Usage, format!("--join: {why}")))?;
-        let joining = Joining { part, dir: &dir, invitation: &invitation };
+        let joining = Enrollment { part, dir: &dir, target: &invitation };
         let (reply, certificates) = joining.join(join.address.as_deref())?;
         let host = match &join.address {
             Some(host) if host.parse::<std::net::Ipv6Addr>().is_ok() => format!("[{host}]"),
@@ -114,7 +114,7 @@ pub(super) fn settle(
             None => joining.own_address()?,
         };
         let mut table = joining.configuration(&reply, &host, devices)?;
-        name_certificates(&mut table, &certificates);
+        set_certificate_dir(&mut table, &certificates);
         let text = format!("# Written when this {part} joined its cluster.\n{table}");
         durable::replace_private(&path, text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()))?;
@@ -126,24 +126,24 @@ pub(super) fn settle(
     Ok(DaemonArgs { config: Some(path), ..args })
 }
 
-struct Joining<'a> {
-    part: Part,
+struct Enrollment<'a> {
+    part: ProcessRole,
     dir: &'a Path,
-    invitation: &'a Invitation,
+    target: &'a JoinTarget,
 }
 
-impl Joining<'_> {
+impl Enrollment<'_> {
     /// Sends the join request. A retry reuses the key of the interrupted run, for which the token remains valid.
     fn join(&self, address: Option<&str>) -> Result<(JoinReply, Certificates), Failure> {
         make_private(self.dir)?;
         let certificates = Certificates::in_data_dir(self.dir);
-        let key = certificates.own_key()?;
+        let key = certificates.load_or_create_key()?;
         if let Some(host) = address {
             certificates.save_host(host)?;
         }
-        let store = (self.part == Part::Mdm).then(|| store_of(&key));
+        let store = (self.part == ProcessRole::Mdm).then(|| store_uuid_from_key(&key));
         let request = JoinRequest {
-            token: self.invitation.token.secret.to_string(),
+            token: self.target.token.secret.to_string(),
             kind: kind(self.part).into(),
             name: String::new(),
             public_key: key.public_key_raw().to_vec(),
@@ -151,16 +151,16 @@ impl Joining<'_> {
             hosts: certificates.hosts(),
         };
         let tls = TlsContext::plaintext();
-        tls.pin_ca(self.invitation.token.authority);
+        tls.pin_ca(self.target.token.ca_fingerprint);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
         let reply = runtime.block_on(async {
-            let client = MdmClient::new(self.part.word(), self.invitation.mdm.clone(), &tls);
-            let join = client.read(Patience::within(PATIENCE), |connection| {
+            let client = MdmClient::new(self.part.as_str(), self.target.mdm.clone(), &tls);
+            let join = client.read(CallTimeouts::within(JOIN_TIMEOUT), |connection| {
                 let request = request.clone();
                 async move { JoiningClient::new(connection).join(request).await }
             });
-            join.await.map_err(|error| refused(self.part, &error))
+            join.await.map_err(|error| join_failure(self.part, &error))
         })?;
         certificates.write(&reply.certificates.clone().unwrap_or_default())?;
         Ok((reply, certificates))
@@ -172,7 +172,7 @@ impl Joining<'_> {
             let socket = std::net::TcpStream::connect(mdm.to_string())?;
             socket.local_addr()
         };
-        let found = self.invitation.mdm.iter().find_map(|mdm| look(mdm).ok());
+        let found = self.target.mdm.iter().find_map(|mdm| look(mdm).ok());
         let unknown = || {
             Failure::new(Exit::Usage, "cannot determine the address at which other hosts reach this one")
                 .remedy("give --address")
@@ -189,32 +189,36 @@ impl Joining<'_> {
         let mut table = Table::new();
         table.insert("data_dir".into(), text(self.dir.display()));
         match self.part {
-            Part::Mdm => {
+            ProcessRole::Mdm => {
                 let cluster = ClusterId::from_slice(&reply.cluster_id)
                     .map_err(|error| Failure::new(Exit::Failed, format!("join: invalid cluster id: {error}")))?;
                 let id = i64::try_from(reply.id).unwrap_or(i64::MAX);
                 table.insert("cluster".into(), text(cluster));
                 table.insert("id".into(), Value::Integer(id));
-                let key = Certificates::in_data_dir(self.dir).own_key()?;
-                let join =
-                    [("api", at(MDM_API)), ("raft", at(MDM_RAFT)), ("mdm", mdm), ("store", text(store_of(&key)))];
+                let key = Certificates::in_data_dir(self.dir).load_or_create_key()?;
+                let join = [
+                    ("api", at(MDM_API_PORT)),
+                    ("raft", at(MDM_RAFT_PORT)),
+                    ("mdm", mdm),
+                    ("store", text(store_uuid_from_key(&key))),
+                ];
                 let join = join.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
                 table.insert("join".into(), Value::Table(join));
             }
-            Part::Sds => {
+            ProcessRole::Sds => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
                 for (plane, port) in [("data", 9_700), ("control", 9_100), ("management", 9_200)] {
                     table.insert(plane.into(), at(port));
                 }
-                table.insert("device".into(), Value::Array(devices.written()?));
+                table.insert("device".into(), Value::Array(devices.to_config()?));
             }
             // The console listens on loopback until configured otherwise.
-            Part::Mgmt => {
+            ProcessRole::Mgmt => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
             }
-            Part::Sdc => {
+            ProcessRole::Sdc => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
                 table.insert("nbd_require_tls".into(), Value::Boolean(true));
@@ -228,7 +232,7 @@ impl Joining<'_> {
 }
 
 impl DeviceArgs {
-    fn written(&self) -> Result<Vec<Value>, Failure> {
+    fn to_config(&self) -> Result<Vec<Value>, Failure> {
         let one = |path: &PathBuf| {
             let path =
                 std::path::absolute(path).map_err(|error| Failure::io(format!("find {}", path.display()), error))?;
@@ -246,7 +250,7 @@ impl DeviceArgs {
 }
 
 /// Derives an MDM's store UUID from its key, so that a retried join requests the same one.
-fn store_of(key: &KeyPair) -> StoreUuid {
+fn store_uuid_from_key(key: &KeyPair) -> StoreUuid {
     let hash = Fingerprint::of(key.public_key_raw()).to_string();
     StoreUuid(Uuid::try_parse(&hash).expect("16 bytes in hexadecimal are a uuid"))
 }
@@ -264,7 +268,7 @@ pub(crate) fn make_private(dir: &Path) -> Result<(), Failure> {
         .map_err(|error| Failure::io(format!("create {}", dir.display()), error))
 }
 
-fn refused(part: Part, error: &MdmError) -> Failure {
+fn join_failure(part: ProcessRole, error: &MdmError) -> Failure {
     let what = format!("join as {part}: {error}");
     match error {
         MdmError::Refused(status) => Failure::status(format!("join as {part}"), (**status).clone()),
@@ -277,11 +281,11 @@ fn refused(part: Part, error: &MdmError) -> Failure {
     }
 }
 
-const fn kind(part: Part) -> ComponentKind {
+const fn kind(part: ProcessRole) -> ComponentKind {
     match part {
-        Part::Mdm => ComponentKind::Mdm,
-        Part::Sds => ComponentKind::Sds,
-        Part::Sdc => ComponentKind::Sdc,
-        Part::Mgmt => ComponentKind::Mgmt,
+        ProcessRole::Mdm => ComponentKind::Mdm,
+        ProcessRole::Sds => ComponentKind::Sds,
+        ProcessRole::Sdc => ComponentKind::Sdc,
+        ProcessRole::Mgmt => ComponentKind::Mgmt,
     }
 }

@@ -7,17 +7,17 @@ use serde::{
 };
 
 /// Returns the configuration keys of `T`; empty if it is not a struct.
-pub(super) fn of<T: DeserializeOwned>() -> &'static [&'static str] {
+pub(super) fn field_names<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut keys: &'static [&'static str] = &[];
     // Deserialisation always fails, after recording the field names.
-    drop(T::deserialize(Asked(&mut keys)));
+    drop(T::deserialize(FieldRecorder(&mut keys)));
     keys
 }
 
 /// A deserializer that only records the requested field names.
-struct Asked<'a>(&'a mut &'static [&'static str]);
+struct FieldRecorder<'a>(&'a mut &'static [&'static str]);
 
-impl<'de> Deserializer<'de> for Asked<'_> {
+impl<'de> Deserializer<'de> for FieldRecorder<'_> {
     type Error = Error;
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -46,10 +46,10 @@ mod tests {
 
     #[test]
     fn each_daemon_names_its_keys() {
-        assert!(of::<pflex_mdm::daemon::MdmConfigFile>().contains(&"listen_api"));
-        assert!(of::<pflex_sds::daemon::ConfigFile>().contains(&"device"));
-        let sdc = of::<pflex_sdc::daemon::ConfigFile>();
+        assert!(field_names::<pflex_mdm::daemon::MdmConfigFile>().contains(&"listen_api"));
+        assert!(field_names::<pflex_sds::daemon::ConfigFile>().contains(&"device"));
+        let sdc = field_names::<pflex_sdc::daemon::ConfigFile>();
         assert!(sdc.contains(&"io_deadline_s") && !sdc.contains(&"port"));
-        assert!(of::<String>().is_empty());
+        assert!(field_names::<String>().is_empty());
     }
 }

@@ -16,7 +16,7 @@ mod spelling;
 use std::{error::Error, path::PathBuf, time::Duration};
 
 use pflex_common::{
-    certificate::Part,
+    certificate::ProcessRole,
     net::TlsContext,
     shutdown::{self, Shutdown},
     telemetry::{self, Telemetry},
@@ -27,17 +27,17 @@ use crate::{
     error::{Exit, Failure},
     target::Target,
 };
-use exit::ended;
+use exit::fatal_error;
 use join::{DeviceArgs, JoinArgs};
-pub(crate) use join::{MDM_API, MDM_RAFT, make_private};
+pub(crate) use join::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::{
     daemon::{DaemonError, MdmConfig, MdmConfigFile},
     raft::StoreError,
 };
-pub(crate) use pid_file::{PidFile, Running};
+pub(crate) use pid_file::{PidFile, RunningDaemon};
 pub(crate) use role::Role;
-pub(crate) use settings::{PID_FILE, Settings, name_certificates};
+pub(crate) use settings::{PID_FILE, Settings, set_certificate_dir};
 
 /// Flags of each daemon. Every key of the file can be given by `--set KEY=VALUE` or by a variable `PFLEX_<KIND>_<KEY>`.
 #[derive(clap::Args, Debug)]
@@ -103,22 +103,22 @@ pub(crate) struct MgmtArgs {
 }
 
 pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
-    let args = join::settle(Part::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join::join_if_needed(ProcessRole::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, None)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
     let name = file.name.clone();
-    let config = file.validate().map_err(|error| settings.refuse(error))?;
+    let config = file.validate().map_err(|error| settings.invalid(error))?;
     serve(&settings, &tls, name, async |shutdown| pflex_mgmt::run(config, tls.clone(), shutdown).await)
 }
 
 pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
-    let args = join::settle(Part::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join::join_if_needed(ProcessRole::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: MdmConfigFile = settings.parse()?;
     let name = format!("mdm{}", file.id);
-    let config = MdmConfig::try_from(file).map_err(|error| settings.refuse(error))?;
+    let config = MdmConfig::try_from(file).map_err(|error| settings.invalid(error))?;
     serve(&settings, &tls, name, async |shutdown| pflex_mdm::daemon::run(config, tls.clone(), shutdown).await)
 }
 
@@ -129,12 +129,12 @@ pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
         .map_err(|error| Failure::new(Exit::Usage, format!("configuration of {who}: {error}")))?;
     match pflex_mdm::daemon::init(&config) {
         Ok(()) | Err(DaemonError::Store(StoreError::Exists { .. })) => Ok(()),
-        Err(error) => Err(ended(who, &error)),
+        Err(error) => Err(fatal_error(who, &error)),
     }
 }
 
 pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
-    let args = join::settle(Part::Sds, args.daemon, &args.join, &args.devices)?;
+    let args = join::join_if_needed(ProcessRole::Sds, args.daemon, &args.join, &args.devices)?;
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
     let (tls, _running) = start(&args, &settings)?;
     let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
@@ -155,15 +155,15 @@ pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
 
 fn sds_config(settings: &Settings) -> Result<pflex_sds::daemon::SdsConfig, Failure> {
     let file: pflex_sds::daemon::ConfigFile = settings.parse()?;
-    file.validate().map_err(|error| settings.refuse(error))
+    file.validate().map_err(|error| settings.invalid(error))
 }
 
 pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
-    let args = join::settle(Part::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join::join_if_needed(ProcessRole::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_sdc::daemon::ConfigFile>("sdc", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_sdc::daemon::ConfigFile = settings.parse()?;
-    let config = file.validate().map_err(|error| settings.refuse(error))?;
+    let config = file.validate().map_err(|error| settings.invalid(error))?;
     serve(&settings, &tls, config.name.clone(), async |shutdown| {
         pflex_sdc::daemon::run(config, tls.clone(), shutdown).await
     })
@@ -181,9 +181,9 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(TlsContext, (Telemet
     }
     raise_file_limit();
     let tls = pflex_credentials::tls_context(settings.kind, settings.tls.as_ref(), settings.data_plane);
-    let tls = tls.map_err(|error| settings.refuse(error))?;
+    let tls = tls.map_err(|error| settings.invalid(error))?;
     // Drop order matters: telemetry stops before the pid file is released.
-    Ok((tls, (telemetry, settings.pid_file.as_deref().map(PidFile::take).transpose()?)))
+    Ok((tls, (telemetry, settings.pid_file.as_deref().map(PidFile::acquire).transpose()?)))
 }
 
 /// Raises the open file limit to the hard limit. An MDM or SDS has thousands of connections; the usual soft limit of
@@ -195,7 +195,7 @@ fn raise_file_limit() {
 }
 
 /// Grace period for tasks that are still running after the daemon has stopped.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Runs a daemon until it stops. Signal handlers are installed first, so that no signal is lost.
 fn serve<E: Error + Send + Sync + 'static>(
@@ -224,9 +224,9 @@ fn serve<E: Error + Send + Sync + 'static>(
             settings.tls.as_ref(),
             tls,
         );
-        daemon(shutdown).await.map_err(|error| ended(kind, &error))
+        daemon(shutdown).await.map_err(|error| fatal_error(kind, &error))
     });
     // A thread stuck in disk IO must not keep the process from exiting.
-    runtime.shutdown_timeout(LAST_WORDS);
+    runtime.shutdown_timeout(SHUTDOWN_GRACE);
     outcome
 }

@@ -19,7 +19,7 @@ use rustix::{
 use crate::error::{Exit, Failure};
 
 /// How long to retry the lock: a liveness check by another process holds it briefly.
-const LOCK_PATIENCE: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 /// A locked pid file, held for the daemon's lifetime.
@@ -30,7 +30,7 @@ pub(crate) struct PidFile {
 
 impl PidFile {
     /// Locks the file and writes this process's pid into it.
-    pub(crate) fn take(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn acquire(path: &Path) -> Result<Self, Failure> {
         let failed = |error| Failure::io(format!("pid file {}", path.display()), error);
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).map_err(failed)?;
@@ -38,7 +38,7 @@ impl PidFile {
         loop {
             match file.try_lock() {
                 Ok(()) => break,
-                Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_PATIENCE => std::thread::sleep(LOCK_RETRY),
+                Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => std::thread::sleep(LOCK_RETRY),
                 Err(TryLockError::WouldBlock) => {
                     let pid = read_pid(&mut file).map_or(String::new(), |pid| format!(" as pid {pid}"));
                     return Err(Failure::new(
@@ -71,13 +71,13 @@ fn read_pid(file: &mut File) -> Option<i32> {
 
 /// A pidfd handle to a running daemon, which is immune to pid reuse.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningDaemon {
     pid: i32,
     process: OwnedFd,
     path: PathBuf,
 }
 
-impl Running {
+impl RunningDaemon {
     /// Returns the daemon that holds a pid file, or `None` if none is running.
     pub(crate) fn find(path: &Path) -> Result<Option<Self>, Failure> {
         let failed = |error| Failure::io(format!("pid file {}", path.display()), error);
@@ -159,12 +159,12 @@ mod tests {
     fn a_second_daemon_is_refused_and_names_the_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
-        let first = PidFile::take(&path).unwrap();
-        let failure = PidFile::take(&path).unwrap_err();
+        let first = PidFile::acquire(&path).unwrap();
+        let failure = PidFile::acquire(&path).unwrap_err();
         assert_eq!(failure.exit(), Exit::Conflict);
         assert!(failure.to_string().contains(&format!("as pid {}", std::process::id())), "{failure}");
         drop(first);
-        PidFile::take(&path).unwrap();
+        PidFile::acquire(&path).unwrap();
     }
 
     #[test]
@@ -178,19 +178,19 @@ mod tests {
     fn a_stale_pid_is_not_trusted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
-        assert!(Running::find(&path).unwrap().is_none(), "no file");
+        assert!(RunningDaemon::find(&path).unwrap().is_none(), "no file");
         // This process is alive but does not hold the lock, so the pid in the file is stale.
         std::fs::write(&path, std::process::id().to_string()).unwrap();
-        assert!(Running::find(&path).unwrap().is_none(), "an unlocked file");
+        assert!(RunningDaemon::find(&path).unwrap().is_none(), "an unlocked file");
     }
 
     #[test]
     fn the_holder_of_the_lock_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
-        let _held = PidFile::take(&path).unwrap();
+        let _held = PidFile::acquire(&path).unwrap();
         // Test binaries are named pflex-<hash>.
-        let running = Running::find(&path).unwrap().unwrap();
+        let running = RunningDaemon::find(&path).unwrap().unwrap();
         assert_eq!(running.pid(), std::process::id() as i32);
         assert!(!running.wait(Duration::ZERO).unwrap(), "it has not ended");
     }

@@ -12,16 +12,16 @@ use std::{
 
 use pflex_common::{
     input::config_value,
-    net::{Endpoint, identity::DataPlane},
+    net::{Endpoint, identity::DataPlaneMode},
 };
 pub(super) use pflex_credentials::TLS_CERTIFICATES;
-use pflex_credentials::{DATA_PLANE, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
+use pflex_credentials::{DATA_PLANE, TLS_MODE, TRUST_LOOPBACK, TlsKeys, TlsSettings};
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
 use super::{
     Certificates, DaemonArgs,
-    check::{Problem, Source, typed},
+    check::{KeyLines, Problem, deserialize_table},
     keys, spelling,
 };
 use crate::{
@@ -34,21 +34,21 @@ use crate::{
 pub(crate) const PID_FILE: &str = "pid_file";
 
 /// Keys common to all daemons, which are handled here and not by the components.
-pub(super) const OF_ALL: [&str; 5] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
+pub(super) const COMMON_KEYS: [&str; 5] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
 
 /// A daemon's configuration with all overrides applied.
 pub(crate) struct Settings {
     pub(super) kind: &'static str,
     pub(super) pid_file: Option<PathBuf>,
     /// The TLS settings; `None` means plain text.
-    pub(super) tls: Option<Tls>,
-    pub(super) data_plane: DataPlane,
+    pub(super) tls: Option<TlsSettings>,
+    pub(super) data_plane: DataPlaneMode,
     /// Environment variables with this daemon's prefix that match no setting.
     pub(super) ignored: Vec<String>,
     /// Exit after reading the configuration (`--no-start`).
     pub(super) no_start: bool,
     pub(super) table: Table,
-    pub(super) source: Source,
+    pub(super) source: KeyLines,
     path: PathBuf,
 }
 
@@ -69,7 +69,7 @@ impl Settings {
         // Variables that are not UTF-8 cannot be pflex settings.
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        settings.override_by(variables, keys::of::<T>(), &args.set)?;
+        settings.apply_overrides(variables, keys::field_names::<T>(), &args.set)?;
         if kind != "mdm" {
             let variable = env::var("PFLEX_MDM").ok().filter(|list| !list.is_empty());
             if let Some(list) = mdm.or(variable) {
@@ -87,43 +87,44 @@ impl Settings {
     }
 
     fn read_text(kind: &'static str, path: &Path) -> Result<Self, Failure> {
-        Self::of(kind, path, &text_file::read("configuration", path)?).map_err(|problem| failure(kind, path, &problem))
+        Self::from_text(kind, path, &text_file::read("configuration", path)?)
+            .map_err(|problem| failure(kind, path, &problem))
     }
 
-    pub(super) fn of(kind: &'static str, path: &Path, text: &str) -> Result<Self, Problem> {
+    pub(super) fn from_text(kind: &'static str, path: &Path, text: &str) -> Result<Self, Problem> {
         let mut settings = Self {
             kind,
             pid_file: None,
             tls: None,
-            data_plane: DataPlane::Auto,
+            data_plane: DataPlaneMode::Auto,
             ignored: Vec::new(),
             no_start: false,
             table: Table::new(),
-            source: Source::default(),
+            source: KeyLines::default(),
             path: path.to_owned(),
         };
         let table: Table = text.parse().map_err(|error| Problem::syntax(text, &error))?;
         let written = table.into_iter().map(|(key, value)| (format!("`{key}`"), key, value));
-        let source = Source::of(text);
-        settings.lay_over(written).map_err(|why| Problem::refusal(&source, why))?;
+        let source = KeyLines::parse(text);
+        settings.overlay(written).map_err(|why| Problem::from_validation(&source, why))?;
         Ok(Self { source, ..settings })
     }
 
     /// Deserialises the settings as the component's configuration type.
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        typed(&self.table, &self.source).map_err(|problems| failure(self.kind, &self.path, &problems[0]))
+        deserialize_table(&self.table, &self.source).map_err(|problems| failure(self.kind, &self.path, &problems[0]))
     }
 
     /// Builds the failure for an invalid setting, with its line if known.
-    pub(super) fn refuse(&self, why: impl fmt::Display) -> Failure {
+    pub(super) fn invalid(&self, why: impl fmt::Display) -> Failure {
         failure(self.kind, &self.path, &self.problem(why))
     }
 
     fn problem(&self, why: impl fmt::Display) -> Problem {
-        Problem::refusal(&self.source, why)
+        Problem::from_validation(&self.source, why)
     }
 
-    /// Takes the keys of [`OF_ALL`] out of the table.
+    /// Takes the keys of [`COMMON_KEYS`] out of the table.
     pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
         let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
@@ -189,7 +190,7 @@ impl Settings {
         }
     }
 
-    fn override_by(
+    fn apply_overrides(
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
         keys: &[&str],
@@ -200,14 +201,14 @@ impl Settings {
         for (name, value) in variables {
             let Some(key) = name.strip_prefix(&prefix).map(str::to_lowercase) else { continue };
             // Kubernetes sets variables such as PFLEX_SDC_PORT=tcp://... for a service named `pflex-sdc`.
-            let present = spelling::present(self.kind, &key);
-            if OF_ALL.contains(&present) || keys.contains(&present) {
-                ours.push((name, key, value_of(&value)));
+            let present = spelling::canonical_key(self.kind, &key);
+            if COMMON_KEYS.contains(&present) || keys.contains(&present) {
+                ours.push((name, key, parse_value(&value)));
             } else {
                 self.ignored.push(name);
             }
         }
-        self.lay_over(ours.into_iter()).map_err(|why| self.refuse(why))?;
+        self.overlay(ours.into_iter()).map_err(|why| self.invalid(why))?;
         let mut given = Vec::new();
         for flag in flags {
             let Some((key, value)) = flag.split_once('=') else {
@@ -216,23 +217,23 @@ impl Settings {
                 );
             };
             let key = key.trim();
-            given.push((format!("--set {key}"), key.to_owned(), value_of(value)));
+            given.push((format!("--set {key}"), key.to_owned(), parse_value(value)));
         }
-        self.lay_over(given.into_iter()).map_err(|why| self.refuse(why))
+        self.overlay(given.into_iter()).map_err(|why| self.invalid(why))
     }
 
     /// Applies one source's overrides. Each item is the name as written, the key and the value.
-    fn lay_over(&mut self, source: impl Iterator<Item = (String, String, Value)>) -> Result<(), String> {
+    fn overlay(&mut self, source: impl Iterator<Item = (String, String, Value)>) -> Result<(), String> {
         let mut spelled: BTreeMap<String, String> = BTreeMap::new();
         let home = env::var("HOME").ok().filter(|home| home.starts_with('/'));
         for (written, key, value) in source {
-            let key = spelling::present(self.kind, &key).to_owned();
+            let key = spelling::canonical_key(self.kind, &key).to_owned();
             if let Some(other) = spelled.insert(key.clone(), written.clone()).filter(|other| *other != written) {
                 return Err(format!("{other} and {written} are two spellings of one key; keep only `{key}`"));
             }
-            let mut value = at_home(value, home.as_deref());
+            let mut value = expand_home(value, home.as_deref());
             convert_units(&key, &mut value);
-            self.source.forget(&key);
+            self.source.remove_key(&key);
             self.table.insert(key, value);
         }
         Ok(())
@@ -240,7 +241,7 @@ impl Settings {
 }
 
 /// Points a configuration at this certificate directory.
-pub(crate) fn name_certificates(configuration: &mut Table, certificates: &Certificates) {
+pub(crate) fn set_certificate_dir(configuration: &mut Table, certificates: &Certificates) {
     configuration.insert(TLS_CERTIFICATES.to_owned(), Value::String(certificates.dir().display().to_string()));
 }
 
@@ -262,23 +263,23 @@ fn convert_units(key: &str, value: &mut Value) {
 }
 
 /// Expands a leading `~` to the home directory, as a shell does. Only paths can begin with it.
-fn at_home(value: Value, home: Option<&str>) -> Value {
+fn expand_home(value: Value, home: Option<&str>) -> Value {
     let Some(home) = home else { return value };
     match value {
         Value::String(text) => Value::String(match text.strip_prefix('~') {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("{}{rest}", home.trim_end_matches('/')),
             Some(_) | None => text,
         }),
-        Value::Array(values) => Value::Array(values.into_iter().map(|value| at_home(value, Some(home))).collect()),
+        Value::Array(values) => Value::Array(values.into_iter().map(|value| expand_home(value, Some(home))).collect()),
         Value::Table(table) => {
-            Value::Table(table.into_iter().map(|(key, value)| (key, at_home(value, Some(home)))).collect())
+            Value::Table(table.into_iter().map(|(key, value)| (key, expand_home(value, Some(home)))).collect())
         }
         other @ (Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_)) => other,
     }
 }
 
 /// Parses an override as a TOML number, boolean, array or table; anything else is a string and needs no quotes.
-fn value_of(text: &str) -> Value {
+fn parse_value(text: &str) -> Value {
     let parsed = format!("value = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("value"));
     match parsed {
         Some(
@@ -296,7 +297,7 @@ mod tests {
     const MDM: &[&str] = &["data_dir", "listen_api"];
 
     fn settings(text: &str) -> Settings {
-        Settings::of("sdc", Path::new("f.toml"), text).unwrap()
+        Settings::from_text("sdc", Path::new("f.toml"), text).unwrap()
     }
 
     fn variables(pairs: &[(&str, &str)]) -> impl Iterator<Item = (String, String)> {
@@ -307,7 +308,7 @@ mod tests {
     fn flags_beat_variables_and_variables_beat_the_file() {
         let mut settings = settings("name = \"file\"\nio_deadline_s = 1\nnbd = \"a:1\"\n");
         let environment = [("PFLEX_SDC_NAME", "env"), ("PFLEX_SDC_IO_DEADLINE_S", "2"), ("PFLEX_SDS_NAME", "other")];
-        settings.override_by(variables(&environment), SDC, &["name=flag".to_owned()]).unwrap();
+        settings.apply_overrides(variables(&environment), SDC, &["name=flag".to_owned()]).unwrap();
         assert_eq!(settings.table["name"], Value::String("flag".into()));
         assert_eq!(settings.table["io_deadline_s"], Value::Integer(2));
         assert_eq!(settings.table["nbd"], Value::String("a:1".into()));
@@ -315,20 +316,20 @@ mod tests {
 
     #[test]
     fn each_source_may_have_the_older_spelling_and_none_both() {
-        let mdm = |text: &str| Settings::of("mdm", Path::new("f.toml"), text);
+        let mdm = |text: &str| Settings::from_text("mdm", Path::new("f.toml"), text);
         let mut settings = mdm("dir = \"file\"\nlisten-api = \"a:1\"\n").unwrap();
-        settings.override_by(variables(&[("PFLEX_MDM_DIR", "old")]), MDM, &[]).unwrap();
+        settings.apply_overrides(variables(&[("PFLEX_MDM_DIR", "old")]), MDM, &[]).unwrap();
         assert_eq!(settings.table["data_dir"], Value::String("old".into()));
-        settings.override_by(variables(&[("PFLEX_MDM_DATA_DIR", "new")]), MDM, &["listen-api=b:1".into()]).unwrap();
+        settings.apply_overrides(variables(&[("PFLEX_MDM_DATA_DIR", "new")]), MDM, &["listen-api=b:1".into()]).unwrap();
         assert_eq!(settings.table["data_dir"], Value::String("new".into()));
         assert_eq!(settings.table["listen_api"], Value::String("b:1".into()));
         assert_eq!(settings.table.len(), 2);
 
         let in_file = failure("mdm", Path::new("f.toml"), &mdm("data_dir = \"x\"\ndir = \"y\"\n").err().unwrap());
         let flags = ["listen_api=a:1".to_owned(), "listen-api=a:1".to_owned()];
-        let in_flags = settings.override_by(variables(&[]), MDM, &flags).unwrap_err();
+        let in_flags = settings.apply_overrides(variables(&[]), MDM, &flags).unwrap_err();
         let both = [("PFLEX_MDM_DIR", "x"), ("PFLEX_MDM_DATA_DIR", "y")];
-        let in_variables = settings.override_by(variables(&both), MDM, &[]).unwrap_err();
+        let in_variables = settings.apply_overrides(variables(&both), MDM, &[]).unwrap_err();
         for (refused, parts) in [
             (in_file, ["`dir`", "`data_dir`"]),
             (in_flags, ["--set listen-api", "--set listen_api"]),
@@ -370,13 +371,13 @@ mod tests {
 
     #[test]
     fn values_need_quotes_only_where_toml_would_take_them_for_something_else() {
-        assert_eq!(value_of("127.0.0.1:8001"), Value::String("127.0.0.1:8001".into()));
-        assert_eq!(value_of("/a b/c"), Value::String("/a b/c".into()));
-        assert_eq!(value_of("\"7\""), Value::String("7".into()));
-        assert_eq!(value_of("{ a = 7 }")["a"], Value::Integer(7));
-        assert_eq!(value_of("7"), Value::Integer(7));
-        assert_eq!(value_of("[\"a:1\"]"), Value::Array(vec![Value::String("a:1".into())]));
-        assert_eq!(value_of("2026-01-01"), Value::String("2026-01-01".into()));
+        assert_eq!(parse_value("127.0.0.1:8001"), Value::String("127.0.0.1:8001".into()));
+        assert_eq!(parse_value("/a b/c"), Value::String("/a b/c".into()));
+        assert_eq!(parse_value("\"7\""), Value::String("7".into()));
+        assert_eq!(parse_value("{ a = 7 }")["a"], Value::Integer(7));
+        assert_eq!(parse_value("7"), Value::Integer(7));
+        assert_eq!(parse_value("[\"a:1\"]"), Value::Array(vec![Value::String("a:1".into())]));
+        assert_eq!(parse_value("2026-01-01"), Value::String("2026-01-01".into()));
     }
 
     #[test]
@@ -388,20 +389,20 @@ mod tests {
             ("PFLEX_SDC_IO_DEADLINE_S", "7"),
             ("PFLEX_SDC_PID_FILE", "/run/x"),
         ];
-        settings.override_by(variables(&given), keys::of::<pflex_sdc::daemon::ConfigFile>(), &[]).unwrap();
+        settings.apply_overrides(variables(&given), keys::field_names::<pflex_sdc::daemon::ConfigFile>(), &[]).unwrap();
         assert_eq!(settings.ignored, ["PFLEX_SDC_PORT", "PFLEX_SDC_SERVICE_HOST"]);
         assert_eq!((settings.table.len(), &settings.table["io_deadline_s"]), (3, &Value::Integer(7)));
     }
 
     #[test]
-    fn a_path_may_begin_at_home() {
-        let home = |text: &str| at_home(value_of(text), Some("/home/me/"));
+    fn a_tilde_expands_to_the_home_directory() {
+        let home = |text: &str| expand_home(parse_value(text), Some("/home/me/"));
         assert_eq!(home("~/pflex/sdc9"), Value::String("/home/me/pflex/sdc9".into()));
         assert_eq!(home("~"), Value::String("/home/me".into()));
         assert_eq!(home("~other/x"), Value::String("~other/x".into()));
         assert_eq!(home("/a/~/b"), Value::String("/a/~/b".into()));
         let device = "[[device]]\npath = \"~/disk\"\n".parse::<Table>().unwrap();
-        let device = at_home(Value::Table(device), Some("/h"));
+        let device = expand_home(Value::Table(device), Some("/h"));
         assert_eq!(device["device"][0]["path"].as_str(), Some("/h/disk"));
     }
 
@@ -416,7 +417,7 @@ mod tests {
     fn times_may_have_units_in_files_variables_and_flags() {
         let mut settings = settings("mdm = [\"a:1\"]\ndata_dir = \"/x\"\nfull_wait_s = \"1m30s\"\n");
         let environment = variables(&[("PFLEX_SDC_IO_DEADLINE_S", "1.5h")]);
-        settings.override_by(environment, SDC, &["busy_poll_us=1ms".to_owned()]).unwrap();
+        settings.apply_overrides(environment, SDC, &["busy_poll_us=1ms".to_owned()]).unwrap();
         let file: pflex_sdc::daemon::ConfigFile = settings.parse().unwrap();
         assert_eq!((file.full_wait_s, file.io_deadline_s, file.busy_poll_us), (90, 5_400, 1_000));
     }
@@ -432,19 +433,19 @@ mod tests {
     #[test]
     fn a_syntax_error_names_the_line() {
         let path = Path::new("f.toml");
-        let failure = failure("sdc", path, &Settings::of("sdc", path, "a = 1\nb = = 2\n").err().unwrap());
+        let failure = failure("sdc", path, &Settings::from_text("sdc", path, "a = 1\nb = = 2\n").err().unwrap());
         assert!(failure.to_string().starts_with("configuration f.toml line 2:"), "{failure}");
     }
 
     #[test]
-    fn data_is_encrypted_only_with_certificates_and_nobody_believes_otherwise() {
+    fn data_encryption_requires_certificates() {
         let taken = |text: &str| settings(text).take_common_keys().map(|settings| settings.data_plane);
-        for (name, plane) in [("tls", DataPlane::Tls), ("integrity", DataPlane::Integrity)] {
+        for (name, plane) in [("tls", DataPlaneMode::Tls), ("integrity", DataPlaneMode::Integrity)] {
             let text = format!("data_plane = \"{name}\"");
             assert!(taken(&text).is_err_and(|failure| failure.to_string().contains(TLS_CERTIFICATES)));
             assert_eq!(taken(&format!("{text}\ntls_certificates = \"/x\"")).ok(), Some(plane));
         }
-        assert_eq!(taken("").ok(), Some(DataPlane::Auto));
+        assert_eq!(taken("").ok(), Some(DataPlaneMode::Auto));
         assert!(taken("data_plane = \"half\"").is_err_and(|failure| failure.to_string().contains("integrity, plain")));
     }
 

@@ -1,12 +1,12 @@
 //! Legacy spellings of MDM configuration keys. They stay supported, because deployed files use them. Pure.
 
 /// Pairs of legacy and current key names.
-const OLDER: [(&str, &str); 4] =
+const LEGACY_KEYS: [(&str, &str); 4] =
     [("dir", "data_dir"), ("listen-api", "listen_api"), ("listen-raft", "listen_raft"), ("pid-file", "pid_file")];
 
 /// Returns the current name of a configuration key.
-pub(super) fn present<'a>(kind: &str, key: &'a str) -> &'a str {
-    let older = OLDER.iter().find(|(older, _)| kind == "mdm" && *older == key);
+pub(super) fn canonical_key<'a>(kind: &str, key: &'a str) -> &'a str {
+    let older = LEGACY_KEYS.iter().find(|(older, _)| kind == "mdm" && *older == key);
     older.map_or(key, |(_, present)| present)
 }
 
@@ -17,9 +17,9 @@ mod tests {
     #[test]
     fn only_an_mdm_had_other_spellings() {
         assert_eq!(
-            ["dir", "pid-file", "id", "data_dir"].map(|key| present("mdm", key)),
+            ["dir", "pid-file", "id", "data_dir"].map(|key| canonical_key("mdm", key)),
             ["data_dir", "pid_file", "id", "data_dir"]
         );
-        assert_eq!(["dir", "pid-file"].map(|key| present("sds", key)), ["dir", "pid-file"]);
+        assert_eq!(["dir", "pid-file"].map(|key| canonical_key("sds", key)), ["dir", "pid-file"]);
     }
 }

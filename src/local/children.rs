@@ -10,22 +10,23 @@ use std::{
 
 use super::layout::{Layout, Process};
 use crate::{
-    daemon::Running,
+    daemon::RunningDaemon,
     error::{Exit, Failure},
 };
 
 /// A log larger than this is rotated at the next start; one old log is kept.
 const LOG_LIMIT_BYTES: u64 = 64 << 20;
 /// Time for a killed process to exit, unless it is stuck in disk IO.
-const DYING: Duration = Duration::from_millis(150);
+const EXIT_WAIT: Duration = Duration::from_millis(150);
 /// How much of a log's tail is searched for the daemon's last error.
-const LAST_WORDS_BYTES: u64 = 16 << 10;
+const LOG_TAIL_BYTES: u64 = 16 << 10;
 /// The `PFLEX_*` variables that daemons inherit. All others are removed, so that they cannot override the configuration
 /// files.
-const PASSED_ON: [&str; 4] = ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_TRACE_SLOW_MS"];
+const INHERITED_VARIABLES: [&str; 4] =
+    ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_TRACE_SLOW_MS"];
 
 /// A daemon that this `up` started.
-struct Started {
+struct ChildProcess {
     process: Process,
     child: Child,
     /// The log offset at which this run's output begins.
@@ -34,27 +35,27 @@ struct Started {
 
 /// The state of a started process.
 #[derive(PartialEq, Eq, Debug)]
-enum Now {
-    Runs,
+enum ChildState {
+    Running,
     /// The child exited because the process `pid` already held its pid file.
     Replaced {
         pid: i32,
     },
 }
 
-impl Started {
-    fn look(&mut self, layout: &Layout) -> Result<Now, Failure> {
+impl ChildProcess {
+    fn poll(&mut self, layout: &Layout) -> Result<ChildState, Failure> {
         let process = self.process;
         let ended = self.child.try_wait().map_err(|error| Failure::io(format!("watch {process}"), error))?;
-        let Some(status) = ended else { return Ok(Now::Runs) };
+        let Some(status) = ended else { return Ok(ChildState::Running) };
         let exit = exit_of(status.code());
         if exit == Exit::Conflict
             && let Some(other) = find(layout, process)?
         {
-            return Ok(Now::Replaced { pid: other.pid() });
+            return Ok(ChildState::Replaced { pid: other.pid() });
         }
         let log = layout.log_file(process);
-        let words = last_words(&log, self.log_start).unwrap_or_else(|| status.to_string());
+        let words = last_error_line(&log, self.log_start).unwrap_or_else(|| status.to_string());
         Err(Failure::new(exit, format!("{process} did not start: {words}"))
             .remedy(format!("its log is {}", log.display())))
     }
@@ -62,7 +63,7 @@ impl Started {
 
 /// All daemons that this `up` started.
 #[derive(Default)]
-pub(super) struct Children(Vec<Started>);
+pub(super) struct Children(Vec<ChildProcess>);
 
 impl Children {
     /// Starts a process with its configuration file.
@@ -74,7 +75,7 @@ impl Children {
         command.arg(process.kind.to_string()).arg("--config").arg(layout.config_file(process)).arg("--detach");
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
-            if text.starts_with("PFLEX_") && !PASSED_ON.contains(&&*text) {
+            if text.starts_with("PFLEX_") && !INHERITED_VARIABLES.contains(&&*text) {
                 command.env_remove(&name);
             }
         }
@@ -85,7 +86,7 @@ impl Children {
         command.current_dir("/").stdin(Stdio::null());
         command.stdout(log.try_clone().map_err(failed)?).stderr(log);
         let child = command.spawn().map_err(failed)?;
-        self.0.push(Started { process, child, log_start });
+        self.0.push(ChildProcess { process, child, log_start });
         Ok(())
     }
 
@@ -93,9 +94,9 @@ impl Children {
     /// of the same daemon is not a failure: `up` waits for that instance instead.
     pub(super) fn check(&mut self, layout: &Layout) -> Result<(), Failure> {
         let mut failure = None;
-        self.0.retain_mut(|started| match started.look(layout) {
-            Ok(Now::Runs) => true,
-            Ok(Now::Replaced { pid }) => {
+        self.0.retain_mut(|started| match started.poll(layout) {
+            Ok(ChildState::Running) => true,
+            Ok(ChildState::Replaced { pid }) => {
                 eprintln!("{} is already running as pid {pid}", started.process);
                 false
             }
@@ -108,7 +109,7 @@ impl Children {
     }
 
     /// Returns a message for each child that exited since the last call; for `--foreground`.
-    pub(super) fn take_ended(&mut self) -> Vec<String> {
+    pub(super) fn take_exited(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         self.0.retain_mut(|started| match started.child.try_wait() {
             Ok(Some(status)) => {
@@ -143,20 +144,20 @@ impl Children {
 }
 
 /// Finds a running daemon of the cluster, even if this `up` did not start it.
-pub(super) fn find(layout: &Layout, process: Process) -> Result<Option<Running>, Failure> {
-    Running::find(&layout.pid_file(process))
+pub(super) fn find(layout: &Layout, process: Process) -> Result<Option<RunningDaemon>, Failure> {
+    RunningDaemon::find(&layout.pid_file(process))
 }
 
 /// Returns the running `processes`, after a short wait: a just-killed process keeps its pid and lock until the kernel
 /// has torn it down, and would look healthy.
-pub(super) fn alive(layout: &Layout, processes: &[Process]) -> Result<Vec<Process>, Failure> {
+pub(super) fn running_processes(layout: &Layout, processes: &[Process]) -> Result<Vec<Process>, Failure> {
     let mut found = Vec::new();
     for process in processes {
         if let Some(running) = find(layout, *process)? {
             found.push((*process, running));
         }
     }
-    let deadline = Instant::now() + DYING;
+    let deadline = Instant::now() + EXIT_WAIT;
     let mut alive = Vec::new();
     for (process, running) in found {
         if !running.wait(deadline.saturating_duration_since(Instant::now()))? {
@@ -174,12 +175,12 @@ fn open_log(path: PathBuf) -> std::io::Result<File> {
 }
 
 /// The last error line after `start`, else the last line.
-fn last_words(path: &PathBuf, start: u64) -> Option<String> {
+fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
     let mut file = File::open(path).ok()?;
     let end = file.metadata().ok()?.len();
-    file.seek(SeekFrom::Start(start.max(end.saturating_sub(LAST_WORDS_BYTES)))).ok()?;
+    file.seek(SeekFrom::Start(start.max(end.saturating_sub(LOG_TAIL_BYTES)))).ok()?;
     let mut bytes = Vec::new();
-    file.take(LAST_WORDS_BYTES).read_to_end(&mut bytes).ok()?;
+    file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let lines = || text.lines().rev().map(str::trim).filter(|line| !line.is_empty());
     let error = lines().find_map(|line| line.strip_prefix("error: "));
@@ -202,30 +203,30 @@ fn exit_of(code: Option<i32>) -> Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::{Directories, Kind};
+    use crate::local::layout::{DirectoryNumbering, Kind};
 
     #[test]
-    fn last_words_are_those_of_this_run() {
+    fn the_last_error_line_comes_from_this_run() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let (before, after) = ("INFO started\nerror: data port is taken\nINFO bye\n", "INFO again\n");
         fs::write(&path, format!("{before}{after}")).unwrap();
-        assert_eq!(last_words(&path, 0).as_deref(), Some("data port is taken"));
-        assert_eq!(last_words(&path, before.len() as u64).as_deref(), Some("INFO again"));
-        assert_eq!(last_words(&dir.path().join("none"), 0), None);
+        assert_eq!(last_error_line(&path, 0).as_deref(), Some("data port is taken"));
+        assert_eq!(last_error_line(&path, before.len() as u64).as_deref(), Some("INFO again"));
+        assert_eq!(last_error_line(&dir.path().join("none"), 0), None);
     }
 
     /// Returns a child that has exited with `status`.
-    fn ended(process: Process, status: &str) -> Started {
+    fn ended(process: Process, status: &str) -> ChildProcess {
         let mut child = Command::new("sh").args(["-c", &format!("exit {status}")]).spawn().unwrap();
         child.wait().unwrap();
-        Started { process, child, log_start: 0 }
+        ChildProcess { process, child, log_start: 0 }
     }
 
     #[test]
-    fn a_daemon_that_somebody_else_started_first_is_no_failure() {
+    fn losing_a_start_race_is_not_a_failure() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(dir.path().to_owned(), 0, Directories::FromOne);
+        let layout = Layout::new(dir.path().to_owned(), 0, DirectoryNumbering::FromOne);
         let process = layout.process(Kind::Sds, 1);
         fs::create_dir(layout.process_dir(process)).unwrap();
 
@@ -233,7 +234,7 @@ mod tests {
         assert_eq!(refused.exit(), Exit::Conflict, "nobody else runs: it was refused for another reason");
 
         // The test process stands in for the daemon that won the race.
-        let _first = crate::daemon::PidFile::take(&layout.pid_file(process)).unwrap();
+        let _first = crate::daemon::PidFile::acquire(&layout.pid_file(process)).unwrap();
         let mut children = Children(vec![ended(process, "4")]);
         children.check(&layout).unwrap();
         assert!(children.0.is_empty(), "it is somebody else's now");

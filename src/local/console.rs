@@ -9,7 +9,7 @@ use super::{
     children::{self, Children},
     configs,
     layout::Layout,
-    marker::Marker,
+    marker::ClusterFile,
     ports,
 };
 use crate::{
@@ -18,19 +18,19 @@ use crate::{
 };
 
 /// Startup timeout; the console only opens a small database and a port.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the console if needed and returns its URL with a one-time login code. On failure, warns on stderr and returns
 /// `None`.
 pub(super) async fn start(
     layout: &Layout,
-    marker: &Marker,
+    cluster_file: &ClusterFile,
     children: &mut Children,
     session: &Session,
 ) -> Option<String> {
-    match until_serving(layout, marker, children).await {
-        Ok(address) => Some(with_code(address, session).await),
+    match wait_until_serving(layout, cluster_file, children).await {
+        Ok(address) => Some(with_login_code(address, session).await),
         Err(failure) => {
             eprintln!("warning: the cluster is running without its console: {failure}");
             None
@@ -38,30 +38,34 @@ pub(super) async fn start(
     }
 }
 
-async fn until_serving(layout: &Layout, marker: &Marker, children: &mut Children) -> Result<String, Failure> {
+async fn wait_until_serving(
+    layout: &Layout,
+    cluster_file: &ClusterFile,
+    children: &mut Children,
+) -> Result<String, Failure> {
     let process = layout.console();
     let endpoint = layout.port(process, "console");
     if children::find(layout, process)?.is_none() {
         ports::check_free(process, "console", &endpoint)?;
         if !layout.config_file(process).exists() {
-            configs::write(layout, marker, process)?;
+            configs::write(layout, cluster_file, process)?;
         }
-        children.start(layout, process, marker.otlp.as_deref())?;
+        children.start(layout, process, cluster_file.otlp.as_deref())?;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     while TcpStream::connect(endpoint.to_string()).await.is_err() {
         children.check(layout)?;
         if Instant::now() > deadline {
             return Err(Failure::new(Exit::TimedOut, format!("the console is not serving at {endpoint}")));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(format!("http://{endpoint}/"))
 }
 
 /// Appends a one-time login code to the URL. If the cluster issues none, the console's login page explains how to log
 /// in.
-async fn with_code(address: String, session: &Session) -> String {
+async fn with_login_code(address: String, session: &Session) -> String {
     let request = CreateLoginCodeRequest {};
     match ask!(session, "create a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {
         Ok(reply) => format!("{address}login?code={}", reply.code),

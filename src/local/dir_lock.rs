@@ -19,7 +19,7 @@ pub(super) struct DirLock {
 
 impl DirLock {
     /// Creates the directory if needed, and locks it.
-    pub(super) fn take(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn acquire(dir: &Path) -> Result<Self, Failure> {
         let created = !dir.exists();
         fs::create_dir_all(dir).map_err(|error| Failure::io(format!("create {}", dir.display()), error))?;
         Self::lock(dir, created).inspect_err(|_| {
@@ -67,16 +67,16 @@ mod tests {
     fn only_one_at_a_time() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("cluster");
-        let first = DirLock::take(&dir).unwrap();
-        assert_eq!(DirLock::take(&dir).unwrap_err().exit(), Exit::Conflict);
+        let first = DirLock::acquire(&dir).unwrap();
+        assert_eq!(DirLock::acquire(&dir).unwrap_err().exit(), Exit::Conflict);
         first.undo();
         assert!(!dir.exists(), "a directory made for nothing is gone");
     }
 
     #[test]
-    fn a_directory_of_others_stays() {
+    fn a_directory_with_other_files_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        DirLock::take(dir.path()).unwrap().undo();
+        DirLock::acquire(dir.path()).unwrap().undo();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

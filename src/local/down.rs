@@ -13,10 +13,10 @@ use super::{
     children, cluster_dir, contexts,
     dir_lock::DirLock,
     layout::{Kind, Layout, Process},
-    marker::{self, Marker},
+    marker::{self, ClusterFile},
 };
 use crate::{
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{ConfirmArgs, confirm_local},
     context::{self, ContextFile},
     error::{Exit, Failure},
     options::Options,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Grace period for all processes of a kind: an SDC drains for 5 s, an SDS checkpoints, an MDM transfers leadership.
-pub(super) const CLEAN_STOP: Duration = Duration::from_secs(15);
+pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
 /// Time to wait after SIGKILL, which takes effect once the current system call ends.
 const KILL_WAIT: Duration = Duration::from_secs(5);
 
@@ -51,32 +51,32 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     if !dir.join(marker::FILE).exists() {
         return Err(nothing());
     }
-    let lock = DirLock::take(&dir)?;
-    let marker = Marker::load(&dir)?.ok_or_else(nothing)?;
-    let layout = marker.layout(dir.clone());
+    let lock = DirLock::acquire(&dir)?;
+    let cluster_file = ClusterFile::load(&dir)?.ok_or_else(nothing)?;
+    let layout = cluster_file.layout(dir.clone());
     if args.wipe {
         let name = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
-        if !confirm_to(args.confirm, &format!("remove the cluster in {} and all its data", dir.display()), &name)? {
+        if !confirm_local(args.confirm, &format!("remove the cluster in {} and all its data", dir.display()), &name)? {
             return Ok(());
         }
     } else if args.confirm.dry_run {
         eprintln!("would stop the cluster in {}; nothing was done", dir.display());
         return Ok(());
     }
-    let processes = layout.with_console(marker.counts());
-    stop(&layout, &processes, options.timeout.unwrap_or(CLEAN_STOP))?;
+    let processes = layout.with_console(cluster_file.counts());
+    stop(&layout, &processes, options.timeout.unwrap_or(STOP_GRACE))?;
     if args.wipe {
-        wipe(&layout, &marker, &processes)?;
+        wipe(&layout, &cluster_file, &processes)?;
         lock.wipe();
         eprintln!("the cluster in {} was removed", dir.display());
     } else {
-        eprintln!("the cluster in {} is stopped; restart it with {}", dir.display(), up_again(&dir));
+        eprintln!("the cluster in {} is stopped; restart it with {}", dir.display(), restart_command(&dir));
     }
     Ok(())
 }
 
 /// Stops the running processes, kind by kind.
-pub(super) fn stop(layout: &Layout, processes: &[Process], patience: Duration) -> Result<(), Failure> {
+pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) -> Result<(), Failure> {
     for kind in [Kind::Mgmt, Kind::Sdc, Kind::Sds, Kind::Mdm] {
         let mut running = Vec::new();
         for process in processes.iter().filter(|process| process.kind == kind) {
@@ -85,13 +85,13 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], patience: Duration) -
                 running.push((process, found));
             }
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         for (process, found) in running {
             if found.wait(deadline.saturating_duration_since(Instant::now()))? {
                 eprintln!("{process} stopped");
                 continue;
             }
-            eprintln!("{process} (pid {}) did not exit within {}; killing it", found.pid(), format_duration(patience));
+            eprintln!("{process} (pid {}) did not exit within {}; killing it", found.pid(), format_duration(timeout));
             found.signal(Signal::KILL)?;
             if !found.wait(KILL_WAIT)? {
                 return Err(Failure::new(Exit::TimedOut, format!("{process} (pid {}) cannot be killed", found.pid()))
@@ -103,11 +103,11 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], patience: Duration) -
 }
 
 /// Removes only what `up` created: the directory may contain unrelated files.
-fn wipe(layout: &Layout, marker: &Marker, processes: &[Process]) -> Result<(), Failure> {
+fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> Result<(), Failure> {
     for process in processes {
         remove(&layout.process_dir(*process))?;
     }
-    let members = layout.mdm_members(marker.counts().mdm);
+    let members = layout.mdm_members(cluster_file.counts().mdm);
     // `cluster.toml` is removed last, so that an interrupted `down --wipe` can be repeated.
     let path = layout.dir().join(marker::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
@@ -116,13 +116,15 @@ fn wipe(layout: &Layout, marker: &Marker, processes: &[Process]) -> Result<(), F
         && path.exists()
     {
         let default = cluster_dir(None).ok();
-        drop(ContextFile::change(&path, |file| contexts::leave(file, default.as_deref(), layout.dir(), &members)));
+        drop(ContextFile::change(&path, |file| {
+            contexts::remove_contexts(file, default.as_deref(), layout.dir(), &members)
+        }));
     }
     Ok(())
 }
 
 /// The command that starts the cluster in `dir`.
-fn up_again(dir: &Path) -> String {
+fn restart_command(dir: &Path) -> String {
     match cluster_dir(None) {
         Ok(default) if default == dir => "`pflex up`".to_owned(),
         _ => format!("`pflex up --dir {}`", dir.display()),

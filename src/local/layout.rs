@@ -16,13 +16,13 @@ use crate::error::{Exit, Failure};
 /// The address of all listeners: the cluster of `up` is local to one host, and unencrypted.
 pub(crate) const HOST: &str = "127.0.0.1";
 /// SDS port ranges start at 9100, 9200 and 9700, and SDC and MDM ports end at 9099; more servers would collide.
-pub(super) const MOST_SERVERS: u32 = 100;
+pub(super) const MAX_SERVERS: u32 = 100;
 /// Bounded by the port scheme, like the number of servers.
-pub(super) const MOST_CLIENTS: u32 = 100;
+pub(super) const MAX_CLIENTS: u32 = 100;
 /// The highest port of the scheme; the offset must leave room for it.
 const HIGHEST_PORT: u16 = 9_799;
 /// The largest offset that keeps all ports valid.
-pub(super) const MOST_OFFSET: u16 = u16::MAX - HIGHEST_PORT;
+pub(super) const MAX_OFFSET: u16 = u16::MAX - HIGHEST_PORT;
 
 /// The kind of daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -46,7 +46,7 @@ impl fmt::Display for Kind {
 
 /// How the process directories of a cluster are counted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Directories {
+pub(super) enum DirectoryNumbering {
     /// `sds1/` has server `sds1`.
     FromOne,
     /// `sds0/` has server `sds1`.
@@ -59,7 +59,7 @@ pub(super) struct Process {
     pub(super) kind: Kind,
     /// Counted from 1.
     pub(super) number: u32,
-    directories: Directories,
+    directories: DirectoryNumbering,
 }
 
 impl Process {
@@ -71,8 +71,8 @@ impl Process {
     /// The name of its directory.
     pub(super) fn directory(self) -> String {
         match self.directories {
-            Directories::FromOne => self.name(),
-            Directories::FromZero => format!("{}{}", self.kind, self.number - 1),
+            DirectoryNumbering::FromOne => self.name(),
+            DirectoryNumbering::FromZero => format!("{}{}", self.kind, self.number - 1),
         }
     }
 }
@@ -82,8 +82,8 @@ impl fmt::Display for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name())?;
         match self.directories {
-            Directories::FromOne => Ok(()),
-            Directories::FromZero => write!(f, " (in {}/)", self.directory()),
+            DirectoryNumbering::FromOne => Ok(()),
+            DirectoryNumbering::FromZero => write!(f, " (in {}/)", self.directory()),
         }
     }
 }
@@ -101,12 +101,12 @@ pub(super) struct Counts {
 pub(super) struct Layout {
     dir: PathBuf,
     port_offset: u16,
-    directories: Directories,
+    directories: DirectoryNumbering,
 }
 
 impl Layout {
-    /// `port_offset` was checked against [`MOST_OFFSET`].
-    pub(super) fn new(dir: PathBuf, port_offset: u16, directories: Directories) -> Self {
+    /// `port_offset` was checked against [`MAX_OFFSET`].
+    pub(super) fn new(dir: PathBuf, port_offset: u16, directories: DirectoryNumbering) -> Self {
         Self { dir, port_offset, directories }
     }
 
@@ -141,8 +141,8 @@ impl Layout {
     /// Returns a warning if directory names differ from process names.
     pub(super) fn warning(&self) -> Option<String> {
         match self.directories {
-            Directories::FromOne => None,
-            Directories::FromZero => {
+            DirectoryNumbering::FromOne => None,
+            DirectoryNumbering::FromZero => {
                 let dir = self.dir.display();
                 Some(format!(
                     "{dir} numbers its directories from 0: {dir}/sds0 holds server sds1, {dir}/sds1 holds sds2"
@@ -221,14 +221,11 @@ pub(super) fn check_counts(counts: Counts) -> Result<Counts, Failure> {
     if ![1, 3, 5].contains(&counts.mdm) {
         return usage(format!("--mdm {}: a quorum has 1, 3 or 5 members", counts.mdm), "give one of these");
     }
-    if counts.sds == 0 || counts.sds > MOST_SERVERS {
-        return usage(format!("--sds {}: a local cluster has 1 to {MOST_SERVERS} servers", counts.sds), "give fewer");
+    if counts.sds == 0 || counts.sds > MAX_SERVERS {
+        return usage(format!("--sds {}: a local cluster has 1 to {MAX_SERVERS} servers", counts.sds), "give fewer");
     }
-    if counts.sdc > MOST_CLIENTS {
-        return usage(
-            format!("--sdc {}: a local cluster has at most {MOST_CLIENTS} clients", counts.sdc),
-            "give fewer",
-        );
+    if counts.sdc > MAX_CLIENTS {
+        return usage(format!("--sdc {}: a local cluster has at most {MAX_CLIENTS} clients", counts.sdc), "give fewer");
     }
     Ok(counts)
 }
@@ -239,11 +236,11 @@ mod tests {
 
     use super::*;
 
-    const LARGEST: Counts = Counts { mdm: 5, sds: MOST_SERVERS, sdc: MOST_CLIENTS };
+    const LARGEST: Counts = Counts { mdm: 5, sds: MAX_SERVERS, sdc: MAX_CLIENTS };
 
     #[test]
     fn ports_are_those_of_the_architecture() {
-        for directories in [Directories::FromOne, Directories::FromZero] {
+        for directories in [DirectoryNumbering::FromOne, DirectoryNumbering::FromZero] {
             let layout = Layout::new("/d".into(), 0, directories);
             let ports = |kind, number| {
                 layout.ports(layout.process(kind, number)).iter().map(|(_, at)| at.port()).collect::<Vec<_>>()
@@ -257,7 +254,7 @@ mod tests {
 
     #[test]
     fn no_two_processes_share_a_port_and_the_offset_fits() {
-        let layout = Layout::new("/d".into(), MOST_OFFSET, Directories::FromOne);
+        let layout = Layout::new("/d".into(), MAX_OFFSET, DirectoryNumbering::FromOne);
         let all: Vec<_> = layout.processes(LARGEST).into_iter().flat_map(|process| layout.ports(process)).collect();
         let distinct: BTreeSet<_> = all.iter().map(|(_, endpoint)| endpoint.port()).collect();
         assert_eq!(all.len(), distinct.len());
@@ -267,7 +264,7 @@ mod tests {
     #[test]
     fn a_process_and_its_directory_have_one_name() {
         let counts = Counts { mdm: 1, sds: 2, sdc: 1 };
-        let layout = Layout::new("/d".into(), 0, Directories::FromOne);
+        let layout = Layout::new("/d".into(), 0, DirectoryNumbering::FromOne);
         let processes = layout.processes(counts);
         assert_eq!(processes.iter().map(ToString::to_string).collect::<Vec<_>>(), ["mdm1", "sds1", "sds2", "sdc1"]);
         assert!(processes.iter().all(|process| layout.process_dir(*process) == Path::new("/d").join(process.name())));
@@ -275,8 +272,8 @@ mod tests {
     }
 
     #[test]
-    fn where_directories_count_from_zero_each_is_told_with_the_name() {
-        let layout = Layout::new("/d".into(), 0, Directories::FromZero);
+    fn zero_based_directories_are_shown_with_the_process_name() {
+        let layout = Layout::new("/d".into(), 0, DirectoryNumbering::FromZero);
         let second = layout.process(Kind::Sds, 2);
         assert_eq!((second.name(), second.to_string()), ("sds2".into(), "sds2 (in sds1/)".into()));
         assert_eq!(layout.process_dir(second), Path::new("/d/sds1"));

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    layout::{Counts, Directories, Layout, Process},
+    layout::{Counts, DirectoryNumbering, Layout, Process},
     plan::Plan,
 };
 use crate::error::{Exit, Failure, one_line};
@@ -48,7 +48,7 @@ const FORMAT_FROM_ZERO: u32 = 1;
 
 /// The contents of `cluster.toml`.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(super) struct Marker {
+pub(super) struct ClusterFile {
     format: u32,
     pub(super) cluster_id: ClusterId,
     /// Whether the first start finished, including the pool and the demo volume.
@@ -84,7 +84,7 @@ struct FormatOnly {
     format: u32,
 }
 
-impl Marker {
+impl ClusterFile {
     /// Describes a new cluster; `new_uuid` generates its cluster and store ids.
     pub(super) fn new(plan: &Plan, new_uuid: impl Fn() -> Uuid) -> Self {
         let Plan { counts: Counts { mdm, sds, sdc }, port_offset, device_size_bytes, devices } = *plan;
@@ -115,15 +115,16 @@ impl Marker {
 
     /// Returns the layout of this cluster in `dir`.
     pub(super) fn layout(&self, dir: PathBuf) -> Layout {
-        let directories = if self.format > FORMAT_FROM_ZERO { Directories::FromOne } else { Directories::FromZero };
+        let directories =
+            if self.format > FORMAT_FROM_ZERO { DirectoryNumbering::FromOne } else { DirectoryNumbering::FromZero };
         Layout::new(dir, self.port_offset, directories)
     }
 
-    pub(super) fn is_made(&self, process: Process) -> bool {
+    pub(super) fn is_created(&self, process: Process) -> bool {
         self.made.contains(&process.directory())
     }
 
-    pub(super) fn set_made(&mut self, process: Process) {
+    pub(super) fn set_created(&mut self, process: Process) {
         self.made.insert(process.directory());
     }
 
@@ -157,11 +158,11 @@ impl Marker {
             )
             .remedy("use the pflex release that wrote it, or give another --dir"));
         }
-        let marker: Self = toml::from_str(text).map_err(damaged)?;
-        if marker.stores.len() != marker.mdm as usize {
+        let cluster_file: Self = toml::from_str(text).map_err(damaged)?;
+        if cluster_file.stores.len() != cluster_file.mdm as usize {
             return Err(damaged(serde::de::Error::custom("`stores` does not name one store for each MDM")));
         }
-        Ok(marker)
+        Ok(cluster_file)
     }
 
     pub(super) fn save(&self, dir: &Path) -> Result<(), Failure> {
@@ -176,25 +177,25 @@ mod tests {
     use super::*;
     use crate::local::layout::Kind;
 
-    fn marker() -> Marker {
+    fn marker() -> ClusterFile {
         let counts = Counts { mdm: 3, sds: 2, sdc: 1 };
         let plan = Plan { counts, port_offset: 5, device_size_bytes: 1 << 30, devices: 2 };
-        Marker::new(&plan, Uuid::new_v4)
+        ClusterFile::new(&plan, Uuid::new_v4)
     }
 
     #[test]
     fn what_was_saved_is_loaded() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Marker::load(dir.path()).unwrap(), None);
-        let mut marker = marker();
-        let layout = marker.layout(dir.path().to_owned());
-        marker.set_made(layout.process(Kind::Sds, 2));
-        marker.otlp = Some("http://collector:4317".to_owned());
-        marker.save(dir.path()).unwrap();
-        let loaded = Marker::load(dir.path()).unwrap().unwrap();
-        assert_eq!(loaded, marker);
-        assert!(loaded.is_made(layout.process(Kind::Sds, 2)));
-        assert!(!loaded.is_made(layout.process(Kind::Mdm, 1)));
+        assert_eq!(ClusterFile::load(dir.path()).unwrap(), None);
+        let mut cluster_file = marker();
+        let layout = cluster_file.layout(dir.path().to_owned());
+        cluster_file.set_created(layout.process(Kind::Sds, 2));
+        cluster_file.otlp = Some("http://collector:4317".to_owned());
+        cluster_file.save(dir.path()).unwrap();
+        let loaded = ClusterFile::load(dir.path()).unwrap().unwrap();
+        assert_eq!(loaded, cluster_file);
+        assert!(loaded.is_created(layout.process(Kind::Sds, 2)));
+        assert!(!loaded.is_created(layout.process(Kind::Mdm, 1)));
     }
 
     /// Uses a file as written by builds that knew only format 1.
@@ -205,35 +206,35 @@ mod tests {
                     sdc = 1\nport_offset = 0\ndevice_size_bytes = 1073741824\n\
                     stores = [\"0b7c2ad0-0000-4000-8000-000000000002\"]\nmade = [\"mdm0\", \"sdc0\", \"sds0\"]\n";
         std::fs::write(dir.path().join(FILE), text).unwrap();
-        let mut marker = Marker::load(dir.path()).unwrap().unwrap();
-        let layout = marker.layout(dir.path().to_owned());
-        let made = |marker: &Marker| {
-            let all = layout.processes(marker.counts());
-            all.into_iter().filter(|process| marker.is_made(*process)).map(Process::name).collect::<Vec<_>>()
+        let mut cluster_file = ClusterFile::load(dir.path()).unwrap().unwrap();
+        let layout = cluster_file.layout(dir.path().to_owned());
+        let made = |cluster_file: &ClusterFile| {
+            let all = layout.processes(cluster_file.counts());
+            all.into_iter().filter(|process| cluster_file.is_created(*process)).map(Process::name).collect::<Vec<_>>()
         };
-        assert_eq!(made(&marker), ["mdm1", "sds1", "sdc1"]);
-        marker.set_made(layout.process(Kind::Sds, 2));
-        marker.save(dir.path()).unwrap();
+        assert_eq!(made(&cluster_file), ["mdm1", "sds1", "sdc1"]);
+        cluster_file.set_created(layout.process(Kind::Sds, 2));
+        cluster_file.save(dir.path()).unwrap();
         let written = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
         assert!(written.starts_with("format = 1\n") && written.contains("\"sds1\""), "{written}");
-        assert_eq!(made(&Marker::load(dir.path()).unwrap().unwrap()), ["mdm1", "sds1", "sds2", "sdc1"]);
+        assert_eq!(made(&ClusterFile::load(dir.path()).unwrap().unwrap()), ["mdm1", "sds1", "sds2", "sdc1"]);
     }
 
     #[test]
     fn a_newer_format_is_refused_by_number_whatever_else_it_says() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), "format = 9\nsomething = \"new\"\n").unwrap();
-        let failure = Marker::load(dir.path()).unwrap_err();
+        let failure = ClusterFile::load(dir.path()).unwrap_err();
         assert_eq!(failure.exit(), Exit::Conflict);
         assert!(failure.to_string().contains("has format 9, this version reads up to 2"), "{failure}");
     }
 
     #[test]
-    fn damage_is_not_taken_for_an_empty_directory() {
+    fn a_corrupt_file_is_not_treated_as_an_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
         for text in ["", "format = 1\n", "\u{0}\u{0}", "format = \"x\""] {
             std::fs::write(dir.path().join(FILE), text).unwrap();
-            assert!(Marker::load(dir.path()).is_err(), "{text:?}");
+            assert!(ClusterFile::load(dir.path()).is_err(), "{text:?}");
         }
     }
 }

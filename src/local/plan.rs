@@ -1,8 +1,8 @@
 //! Computes what `up` starts, from its flags and the directory's existing cluster. Pure.
 
 use super::{
-    layout::{self, Counts, MOST_OFFSET},
-    marker::Marker,
+    layout::{self, Counts, MAX_OFFSET},
+    marker::ClusterFile,
 };
 use crate::{
     error::{Exit, Failure},
@@ -12,21 +12,21 @@ use crate::{
 const DEFAULT_COUNTS: Counts = Counts { mdm: 3, sds: 3, sdc: 1 };
 const DEFAULT_DEVICE_SIZE_BYTES: u64 = 16 << 30;
 /// Smallest device that holds its journal and a useful volume.
-const LEAST_DEVICE_SIZE_BYTES: u64 = 1 << 30;
+const MIN_DEVICE_SIZE_BYTES: u64 = 1 << 30;
 /// Maximum devices per server; more serve no purpose on one machine.
-const MOST_DEVICES: u32 = 16;
+const MAX_DEVICES: u32 = 16;
 
 /// The value of `--device-size`, rounded up to whole MiB. A size that is too small is left for [`plan`] to refuse.
 pub(super) fn parse_device_size(text: &str) -> Result<u64, String> {
     let typed = parse_size(text)?;
-    let bytes = typed.checked_next_multiple_of(1 << 20).filter(|_| typed >= LEAST_DEVICE_SIZE_BYTES).unwrap_or(typed);
+    let bytes = typed.checked_next_multiple_of(1 << 20).filter(|_| typed >= MIN_DEVICE_SIZE_BYTES).unwrap_or(typed);
     print_note((bytes != typed).then(|| format!("--device-size {text} is rounded up to {} MiB", bytes >> 20)));
     Ok(bytes)
 }
 
 /// The flags of `up`. Omitted ones default to the existing cluster's values, then to the built-in defaults.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Wishes {
+pub(super) struct UpFlags {
     pub(super) mdm: Option<u32>,
     pub(super) sds: Option<u32>,
     pub(super) sdc: Option<u32>,
@@ -46,16 +46,16 @@ pub(super) struct Plan {
 }
 
 /// Computes and validates the plan. An existing cluster may gain servers and clients; everything else is fixed.
-pub(super) fn plan(existing: Option<&Marker>, wishes: Wishes) -> Result<Plan, Failure> {
+pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Plan, Failure> {
     let plan = match existing {
-        None => fresh(wishes),
-        Some(marker) => continued(marker, wishes)?,
+        None => plan_new(flags),
+        Some(cluster_file) => plan_existing(cluster_file, flags)?,
     };
-    if plan.port_offset > MOST_OFFSET {
+    if plan.port_offset > MAX_OFFSET {
         return Err(Failure::new(Exit::Usage, format!("--port-offset {}: ports would exceed 65535", plan.port_offset))
-            .remedy(format!("give at most {MOST_OFFSET}")));
+            .remedy(format!("give at most {MAX_OFFSET}")));
     }
-    if plan.device_size_bytes < LEAST_DEVICE_SIZE_BYTES || plan.device_size_bytes % (1 << 20) != 0 {
+    if plan.device_size_bytes < MIN_DEVICE_SIZE_BYTES || plan.device_size_bytes % (1 << 20) != 0 {
         return Err(Failure::new(
             Exit::Usage,
             format!(
@@ -65,31 +65,31 @@ pub(super) fn plan(existing: Option<&Marker>, wishes: Wishes) -> Result<Plan, Fa
         )
         .remedy("give another size"));
     }
-    if !(1..=MOST_DEVICES).contains(&plan.devices) {
-        return Err(Failure::new(Exit::Usage, format!("--devices {}: give 1 to {MOST_DEVICES}", plan.devices))
+    if !(1..=MAX_DEVICES).contains(&plan.devices) {
+        return Err(Failure::new(Exit::Usage, format!("--devices {}: give 1 to {MAX_DEVICES}", plan.devices))
             .remedy("give another number"));
     }
     layout::check_counts(plan.counts)?;
     Ok(plan)
 }
 
-fn fresh(wishes: Wishes) -> Plan {
+fn plan_new(flags: UpFlags) -> Plan {
     Plan {
         counts: Counts {
-            mdm: wishes.mdm.unwrap_or(DEFAULT_COUNTS.mdm),
-            sds: wishes.sds.unwrap_or(DEFAULT_COUNTS.sds),
-            sdc: wishes.sdc.unwrap_or(DEFAULT_COUNTS.sdc),
+            mdm: flags.mdm.unwrap_or(DEFAULT_COUNTS.mdm),
+            sds: flags.sds.unwrap_or(DEFAULT_COUNTS.sds),
+            sdc: flags.sdc.unwrap_or(DEFAULT_COUNTS.sdc),
         },
-        port_offset: wishes.port_offset.unwrap_or(0),
-        device_size_bytes: wishes.device_size_bytes.unwrap_or(DEFAULT_DEVICE_SIZE_BYTES),
-        devices: wishes.devices.unwrap_or(1),
+        port_offset: flags.port_offset.unwrap_or(0),
+        device_size_bytes: flags.device_size_bytes.unwrap_or(DEFAULT_DEVICE_SIZE_BYTES),
+        devices: flags.devices.unwrap_or(1),
     }
 }
 
-fn continued(marker: &Marker, wishes: Wishes) -> Result<Plan, Failure> {
-    let has = marker.counts();
+fn plan_existing(cluster_file: &ClusterFile, flags: UpFlags) -> Result<Plan, Failure> {
+    let has = cluster_file.counts();
     let settled = |what: String, remedy: &str| Failure::new(Exit::Conflict, what).remedy(remedy);
-    if let Some(mdm) = wishes.mdm.filter(|mdm| *mdm != has.mdm) {
+    if let Some(mdm) = flags.mdm.filter(|mdm| *mdm != has.mdm) {
         return Err(settled(
             format!(
                 "--mdm {mdm}: this cluster has {} MDMs, and only `pflex cluster add-node` or `remove-node` changes \
@@ -99,22 +99,22 @@ fn continued(marker: &Marker, wishes: Wishes) -> Result<Plan, Failure> {
             "leave out --mdm, or give another --dir",
         ));
     }
-    if let Some(offset) = wishes.port_offset.filter(|offset| *offset != marker.port_offset) {
+    if let Some(offset) = flags.port_offset.filter(|offset| *offset != cluster_file.port_offset) {
         return Err(settled(
-            format!("--port-offset {offset}: this cluster was created with offset {}", marker.port_offset),
+            format!("--port-offset {offset}: this cluster was created with offset {}", cluster_file.port_offset),
             "leave out --port-offset, or give another --dir",
         ));
     }
-    if let Some(size) = wishes.device_size_bytes.filter(|size| *size != marker.device_size_bytes) {
-        let made = format_size(marker.device_size_bytes);
+    if let Some(size) = flags.device_size_bytes.filter(|size| *size != cluster_file.device_size_bytes) {
+        let made = format_size(cluster_file.device_size_bytes);
         return Err(settled(
             format!("--device-size {}: this cluster's devices are {made} each", format_size(size)),
             "leave out --device-size, or give another --dir",
         ));
     }
-    if let Some(devices) = wishes.devices.filter(|devices| *devices != marker.devices) {
+    if let Some(devices) = flags.devices.filter(|devices| *devices != cluster_file.devices) {
         return Err(settled(
-            format!("--devices {devices}: the servers of this cluster have {} each", marker.devices),
+            format!("--devices {devices}: the servers of this cluster have {} each", cluster_file.devices),
             "leave out --devices, or add a [[device]] to a server's configuration and restart it",
         ));
     }
@@ -126,12 +126,12 @@ fn continued(marker: &Marker, wishes: Wishes) -> Result<Plan, Failure> {
         wish => Ok(wish.unwrap_or(has)),
     };
     let counts =
-        Counts { mdm: has.mdm, sds: grown("sds", wishes.sds, has.sds)?, sdc: grown("sdc", wishes.sdc, has.sdc)? };
+        Counts { mdm: has.mdm, sds: grown("sds", flags.sds, has.sds)?, sdc: grown("sdc", flags.sdc, has.sdc)? };
     Ok(Plan {
         counts,
-        port_offset: marker.port_offset,
-        device_size_bytes: marker.device_size_bytes,
-        devices: marker.devices,
+        port_offset: cluster_file.port_offset,
+        device_size_bytes: cluster_file.device_size_bytes,
+        devices: cluster_file.devices,
     })
 }
 
@@ -141,10 +141,10 @@ mod tests {
 
     use super::*;
 
-    fn marker() -> Marker {
+    fn marker() -> ClusterFile {
         let counts = Counts { mdm: 1, sds: 2, sdc: 1 };
         let plan = Plan { counts, port_offset: 100, device_size_bytes: 2 << 30, devices: 1 };
-        Marker::new(&plan, Uuid::new_v4)
+        ClusterFile::new(&plan, Uuid::new_v4)
     }
 
     #[test]
@@ -154,41 +154,41 @@ mod tests {
 
     #[test]
     fn a_new_cluster_has_the_defaults() {
-        let plan = plan(None, Wishes::default()).unwrap();
+        let plan = plan(None, UpFlags::default()).unwrap();
         assert_eq!(plan.counts, Counts { mdm: 3, sds: 3, sdc: 1 });
         assert_eq!((plan.port_offset, plan.device_size_bytes, plan.devices), (0, 16 << 30, 1));
     }
 
     #[test]
     fn an_existing_cluster_keeps_what_it_is_and_may_grow() {
-        let same = plan(Some(&marker()), Wishes::default()).unwrap();
+        let same = plan(Some(&marker()), UpFlags::default()).unwrap();
         assert_eq!(same, Plan { counts: marker().counts(), port_offset: 100, device_size_bytes: 2 << 30, devices: 1 });
-        let more = plan(Some(&marker()), Wishes { sds: Some(4), ..Wishes::default() }).unwrap();
+        let more = plan(Some(&marker()), UpFlags { sds: Some(4), ..UpFlags::default() }).unwrap();
         assert_eq!(more.counts.sds, 4);
     }
 
     #[test]
-    fn what_is_settled_is_a_conflict() {
-        for wishes in [
-            Wishes { mdm: Some(3), ..Wishes::default() },
-            Wishes { sds: Some(1), ..Wishes::default() },
-            Wishes { sdc: Some(0), ..Wishes::default() },
-            Wishes { port_offset: Some(0), ..Wishes::default() },
-            Wishes { device_size_bytes: Some(1 << 30), ..Wishes::default() },
-            Wishes { devices: Some(2), ..Wishes::default() },
+    fn changing_a_fixed_setting_is_a_conflict() {
+        for flags in [
+            UpFlags { mdm: Some(3), ..UpFlags::default() },
+            UpFlags { sds: Some(1), ..UpFlags::default() },
+            UpFlags { sdc: Some(0), ..UpFlags::default() },
+            UpFlags { port_offset: Some(0), ..UpFlags::default() },
+            UpFlags { device_size_bytes: Some(1 << 30), ..UpFlags::default() },
+            UpFlags { devices: Some(2), ..UpFlags::default() },
         ] {
-            assert_eq!(plan(Some(&marker()), wishes).unwrap_err().exit(), Exit::Conflict, "{wishes:?}");
+            assert_eq!(plan(Some(&marker()), flags).unwrap_err().exit(), Exit::Conflict, "{flags:?}");
         }
     }
 
     #[test]
-    fn what_can_never_be_is_a_usage_error() {
-        for wishes in [
-            Wishes { mdm: Some(4), ..Wishes::default() },
-            Wishes { port_offset: Some(60_000), ..Wishes::default() },
-            Wishes { device_size_bytes: Some(1), ..Wishes::default() },
+    fn impossible_values_are_usage_errors() {
+        for flags in [
+            UpFlags { mdm: Some(4), ..UpFlags::default() },
+            UpFlags { port_offset: Some(60_000), ..UpFlags::default() },
+            UpFlags { device_size_bytes: Some(1), ..UpFlags::default() },
         ] {
-            assert_eq!(plan(None, wishes).unwrap_err().exit(), Exit::Usage, "{wishes:?}");
+            assert_eq!(plan(None, flags).unwrap_err().exit(), Exit::Usage, "{flags:?}");
         }
     }
 }

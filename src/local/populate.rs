@@ -22,7 +22,7 @@ use crate::{
     cli::transfer::nbd,
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure, one_line},
-    probe::{self, Answer},
+    probe::{self, ProbeResult},
     units::format_duration,
 };
 
@@ -33,9 +33,9 @@ pub(super) const VOLUME_BYTES: u64 = 1 << 30;
 /// The pool's replica count, unless there is only one server.
 const COPIES: u32 = 2;
 /// Polling interval.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one poll.
-const ONE_LOOK: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the protection domain.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
@@ -107,34 +107,34 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
 }
 
 /// Requires authentication from everyone but the OS user who runs the cluster: the host may have other users.
-pub(super) async fn close_access(session: &Session) -> Result<(), Failure> {
+pub(super) async fn require_authentication(session: &Session) -> Result<(), Failure> {
     let request = SetAccessRequest { request: None, open: false, dry_run: false };
     change!(session, "secure the cluster", UsersClient.set_access(request)).map(drop)
 }
 
 /// A device's id and current incarnation, as its server reports them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Opened {
+pub(super) struct OpenedDevice {
     device: u32,
     incarnation: u64,
 }
 
 /// The command's overall deadline, and the children to monitor while waiting.
-pub(super) struct Waiting<'a> {
+pub(super) struct StartupWaiter<'a> {
     pub(super) layout: &'a Layout,
     pub(super) children: &'a mut Children,
     pub(super) deadline: Instant,
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
-impl Waiting<'_> {
+impl StartupWaiter<'_> {
     /// Waits until there is a leader and `good` accepts the status. An error from `good` says what is still missing.
     pub(super) async fn until(
         &mut self,
         session: &Session,
         good: impl Fn(&ClusterStatus) -> Result<(), String>,
     ) -> Result<ClusterStatus, Failure> {
-        let session = session.within(ONE_LOOK);
+        let session = session.with_timeout(POLL_TIMEOUT);
         let mut missing;
         loop {
             self.children.check(self.layout)?;
@@ -158,7 +158,7 @@ impl Waiting<'_> {
         &mut self,
         started: &[Process],
         tls: &TlsContext,
-    ) -> Result<Vec<Opened>, Failure> {
+    ) -> Result<Vec<OpenedDevice>, Failure> {
         let mut all = Vec::new();
         for process in started {
             let endpoint = match process.kind {
@@ -168,11 +168,13 @@ impl Waiting<'_> {
             loop {
                 self.children.check(self.layout)?;
                 let opened = match process.kind {
-                    Kind::Sds => opened_by(probe::server(endpoint.clone(), ONE_LOOK, tls).await),
-                    Kind::Mdm | Kind::Sdc | Kind::Mgmt => match probe::client(endpoint.clone(), ONE_LOOK, tls).await {
-                        Answer::Serves(_) => Some(Vec::new()),
-                        Answer::Nobody | Answer::Silent | Answer::Unreachable => None,
-                    },
+                    Kind::Sds => opened_devices(probe::server(endpoint.clone(), POLL_TIMEOUT, tls).await),
+                    Kind::Mdm | Kind::Sdc | Kind::Mgmt => {
+                        match probe::client(endpoint.clone(), POLL_TIMEOUT, tls).await {
+                            ProbeResult::Serving(_) => Some(Vec::new()),
+                            ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
+                        }
+                    }
                 };
                 if let Some(opened) = opened {
                     all.extend(opened);
@@ -190,18 +192,20 @@ impl Waiting<'_> {
         &mut self,
         session: &Session,
         servers: &[String],
-        opened: &[Opened],
+        opened: &[OpenedDevice],
     ) -> Result<(), Failure> {
-        let session = session.within(ONE_LOOK);
+        let session = session.with_timeout(POLL_TIMEOUT);
         loop {
             self.children.check(self.layout)?;
             let request = ListRequest { stale: false, name: String::new() };
             let looked = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
             let missing = match looked {
-                Ok(reply) => match all_serving(&reply.sds, servers).and_then(|()| all_known(&reply.sds, opened)) {
-                    Ok(()) => return Ok(()),
-                    Err(what) => (Exit::TimedOut, what),
-                },
+                Ok(reply) => {
+                    match check_all_serving(&reply.sds, servers).and_then(|()| check_incarnations(&reply.sds, opened)) {
+                        Ok(()) => return Ok(()),
+                        Err(what) => (Exit::TimedOut, what),
+                    }
+                }
                 Err(failure) => (failure.exit(), failure.to_string()),
             };
             self.pause(missing).await?;
@@ -223,20 +227,20 @@ impl Waiting<'_> {
 
     async fn pause(&self, (exit, missing): (Exit, String)) -> Result<(), Failure> {
         if Instant::now() >= self.deadline {
-            let waited = format_duration(self.patience);
+            let waited = format_duration(self.timeout);
             return Err(Failure::new(
                 exit,
                 format!("the cluster is not healthy after {waited}: {}", one_line(&missing)),
             )
             .remedy(format!("see the logs under {}, then run `pflex up` again", self.layout.dir().display())));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())
     }
 }
 
 /// Checks that there is a leader and every MDM is up.
-pub(super) fn quorum_complete(status: &ClusterStatus) -> Result<(), String> {
+pub(super) fn check_quorum(status: &ClusterStatus) -> Result<(), String> {
     match status.members.iter().find(|member| member.state != "up") {
         _ if status.leader == 0 => Err("there is no MDM leader".to_owned()),
         Some(member) => Err(format!("MDM {} is {}", member.id, member.state)),
@@ -245,7 +249,7 @@ pub(super) fn quorum_complete(status: &ClusterStatus) -> Result<(), String> {
 }
 
 /// Checks that each named component is registered and active.
-pub(super) fn all_active(status: &ClusterStatus, names: &[String]) -> Result<(), String> {
+pub(super) fn check_all_active(status: &ClusterStatus, names: &[String]) -> Result<(), String> {
     for name in names {
         match status.components.iter().find(|component| component.name == *name) {
             Some(component) if component.status == "ACTIVE" => {}
@@ -257,7 +261,7 @@ pub(super) fn all_active(status: &ClusterStatus, names: &[String]) -> Result<(),
 }
 
 /// Checks that each server is active and has a device.
-fn all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
+fn check_all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
     for name in servers {
         match rows.iter().find(|row| row.sds.as_ref().is_some_and(|sds| sds.name == *name)) {
             None => return Err(format!("{name} does not exist")),
@@ -272,18 +276,18 @@ fn all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
 }
 
 /// Extracts the opened devices from a probe; `None` if the server is not serving.
-fn opened_by(answer: Answer<SdsStats>) -> Option<Vec<Opened>> {
+fn opened_devices(answer: ProbeResult<SdsStats>) -> Option<Vec<OpenedDevice>> {
     match answer {
-        Answer::Serves(stats) => {
+        ProbeResult::Serving(stats) => {
             let devices = stats.devices.iter();
-            Some(devices.map(|row| Opened { device: row.device_id, incarnation: row.incarnation }).collect())
+            Some(devices.map(|row| OpenedDevice { device: row.device_id, incarnation: row.incarnation }).collect())
         }
-        Answer::Nobody | Answer::Silent | Answer::Unreachable => None,
+        ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
     }
 }
 
 /// Checks that each device is registered with this incarnation or a later one.
-fn all_known(rows: &[SdsRow], opened: &[Opened]) -> Result<(), String> {
+fn check_incarnations(rows: &[SdsRow], opened: &[OpenedDevice]) -> Result<(), String> {
     for own in opened {
         let known = rows.iter().flat_map(|row| &row.devices).find(|device| device.id == own.device);
         match known {
@@ -295,7 +299,7 @@ fn all_known(rows: &[SdsRow], opened: &[Opened]) -> Result<(), String> {
 }
 
 /// Checks that the cluster's health is "ok".
-pub(super) fn healthy(status: &ClusterStatus) -> Result<(), String> {
+pub(super) fn check_healthy(status: &ClusterStatus) -> Result<(), String> {
     if status.health == "ok" {
         return Ok(());
     }
@@ -305,7 +309,7 @@ pub(super) fn healthy(status: &ClusterStatus) -> Result<(), String> {
 }
 
 /// The names of the servers and clients that the cluster has.
-pub(super) async fn existing(session: &Session) -> Result<BTreeSet<String>, Failure> {
+pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
     let servers = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
     let clients = ask!(session, "list clients", Freshness::Linearizable, AdminClient.list_sdcs(request))?.sdcs;
@@ -315,7 +319,7 @@ pub(super) async fn existing(session: &Session) -> Result<BTreeSet<String>, Fail
 
 /// Returns the pools that waiting cannot make healthy: they have fewer servers than copies, or unassigned placement
 /// groups.
-pub(super) async fn short_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
+pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
     let servers = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
     let serving = |domain: u32| {
@@ -332,11 +336,7 @@ pub(super) async fn short_pools(session: &Session) -> Result<BTreeSet<String>, F
 
 /// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `short` the pools
 /// that lack servers.
-pub(super) fn well_but_for_others(
-    status: &ClusterStatus,
-    own: &[String],
-    short: &BTreeSet<String>,
-) -> Result<(), String> {
+pub(super) fn check_own_health(status: &ClusterStatus, own: &[String], short: &BTreeSet<String>) -> Result<(), String> {
     // "sds s1", "device 3 of sds s1", "sdc c1"
     let others = |object: &str| {
         let named = ["sds ", "sdc "].iter().find_map(|kind| object.rsplit_once(kind));
@@ -366,19 +366,19 @@ mod tests {
         let mut status = ClusterStatus { leader: 1, health: "ok".into(), ..ClusterStatus::default() };
         let down = ClusterMember { id: 2, state: "unreachable".into(), ..ClusterMember::default() };
         status.members = vec![down];
-        assert_eq!(quorum_complete(&status).unwrap_err(), "MDM 2 is unreachable");
+        assert_eq!(check_quorum(&status).unwrap_err(), "MDM 2 is unreachable");
         let names = ["sds1".to_owned(), "sdc1".to_owned()];
         status.components = vec![Component { name: "sds1".into(), status: "ACTIVE".into(), ..Component::default() }];
-        assert_eq!(all_active(&status, &names).unwrap_err(), "sdc1 has not registered");
+        assert_eq!(check_all_active(&status, &names).unwrap_err(), "sdc1 has not registered");
         let row = SdsRow { sds: Some(Sds { name: "sds1".into(), ..Sds::default() }), ..SdsRow::default() };
-        assert_eq!(all_serving(&[row], &names[..1]).unwrap_err(), "sds1 has not registered a device");
-        assert_eq!(healthy(&status), Ok(()));
+        assert_eq!(check_all_serving(&[row], &names[..1]).unwrap_err(), "sds1 has not registered a device");
+        assert_eq!(check_healthy(&status), Ok(()));
         status.health = "critical".into();
-        assert!(healthy(&status).is_err());
+        assert!(check_healthy(&status).is_err());
     }
 
     #[test]
-    fn what_others_have_to_mend_is_not_waited_for() {
+    fn faults_of_other_hosts_are_not_waited_for() {
         let own = ["sds1".to_owned(), "sdc1".to_owned()];
         let looked = |reasons: &[(&str, &str)], short: &[&str]| {
             let reason = |(object, severity): &(&str, &str)| pflex_proto::pb::Reason {
@@ -388,7 +388,7 @@ mod tests {
             };
             let reasons = reasons.iter().map(reason).collect();
             let status = ClusterStatus { health: "degraded".into(), reasons, ..ClusterStatus::default() };
-            well_but_for_others(&status, &own, &short.iter().map(|pool| (*pool).to_owned()).collect())
+            check_own_health(&status, &own, &short.iter().map(|pool| (*pool).to_owned()).collect())
         };
         assert_eq!(looked(&[("sds sds9", "warning"), ("pool a", "warning")], &[]), Ok(()), "somebody else's server");
         assert_eq!(looked(&[("device 3 of sds sds9", "warning"), ("sdc c9", "warning")], &[]), Ok(()));
@@ -399,15 +399,15 @@ mod tests {
     }
 
     #[test]
-    fn a_previous_life_is_not_the_present_one() {
+    fn an_old_incarnation_does_not_count() {
         let known = |incarnation| {
             let device = Device { id: 7, incarnation, ..Device::default() };
             [SdsRow { devices: vec![device], ..SdsRow::default() }]
         };
-        let opened = [Opened { device: 7, incarnation: 4 }];
-        assert_eq!(all_known(&known(3), &opened).unwrap_err(), "device 7 has not registered");
-        assert_eq!(all_known(&known(4), &opened), Ok(()));
-        assert_eq!(all_known(&known(5), &opened), Ok(()), "it was started once more");
-        assert!(all_known(&[], &opened).is_err());
+        let opened = [OpenedDevice { device: 7, incarnation: 4 }];
+        assert_eq!(check_incarnations(&known(3), &opened).unwrap_err(), "device 7 has not registered");
+        assert_eq!(check_incarnations(&known(4), &opened), Ok(()));
+        assert_eq!(check_incarnations(&known(5), &opened), Ok(()), "it was started once more");
+        assert!(check_incarnations(&[], &opened).is_err());
     }
 }

@@ -15,8 +15,8 @@ use super::layout::Process;
 use crate::error::{Exit, Failure};
 
 /// How long the kernel may take to tear a killed process down.
-const DYING: Duration = Duration::from_secs(3);
-const DYING_PERIOD: Duration = Duration::from_millis(20);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// `LISTEN` in `/proc/net/tcp`.
 const LISTEN_STATE: &str = "0A";
 
@@ -46,9 +46,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
             Err(error)
                 if error.kind() == io::ErrorKind::AddrInUse
                     && owner(address.port()).is_none()
-                    && started.elapsed() < DYING =>
+                    && started.elapsed() < RELEASE_TIMEOUT =>
             {
-                thread::sleep(DYING_PERIOD);
+                thread::sleep(RELEASE_POLL_INTERVAL);
             }
             bound => return bound,
         }
@@ -93,13 +93,13 @@ fn listening_inodes(table: &str, port: u16) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::{Directories, Kind, Layout};
+    use crate::local::layout::{DirectoryNumbering, Kind, Layout};
 
     #[test]
     fn a_taken_port_names_the_process_that_has_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
-        let process = Layout::new("/d".into(), 0, Directories::FromOne).process(Kind::Sds, 1);
+        let process = Layout::new("/d".into(), 0, DirectoryNumbering::FromOne).process(Kind::Sds, 1);
         let failure = check_free(process, "data", &endpoint).unwrap_err();
         assert_eq!(failure.exit(), Exit::Conflict);
         let line = failure.to_string();

@@ -18,13 +18,13 @@ use uuid::Uuid;
 use super::{
     children::{self, Children},
     cluster_dir, configs, console,
-    contexts::{self, Entered},
+    contexts::{self, ContextSwitch},
     dir_lock::DirLock,
     down,
-    layout::{Counts, Directories, Kind, Layout, Process},
-    marker::Marker,
-    plan::{Plan, Wishes, parse_device_size, plan},
-    populate::{self, Waiting},
+    layout::{Counts, DirectoryNumbering, Kind, Layout, Process},
+    marker::ClusterFile,
+    plan::{Plan, UpFlags, parse_device_size, plan},
+    populate::{self, StartupWaiter},
     ports,
 };
 use crate::{
@@ -41,9 +41,9 @@ use crate::{
 };
 
 /// Default timeout: a first start takes seconds, a resync after a crash longer.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Free space required for logs and metadata; device files are sparse and grow as they are written.
-const LEAST_FREE_BYTES: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 /// How often `--foreground` checks its processes.
 const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
 
@@ -92,8 +92,8 @@ pub(crate) fn up(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Fa
 
 async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
     let dir = cluster_dir(args.dir)?;
-    let lock = DirLock::take(&dir)?;
-    let wishes = Wishes {
+    let lock = DirLock::acquire(&dir)?;
+    let flags = UpFlags {
         mdm: args.mdm,
         sds: args.sds,
         sdc: args.sdc,
@@ -101,7 +101,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
         device_size_bytes: args.device_size,
         devices: args.devices,
     };
-    let mut up = match Up::prepare(dir, wishes, args.otlp, options, trace) {
+    let mut up = match Up::prepare(dir, flags, args.otlp, options, trace) {
         Ok(up) => up,
         Err(failure) => {
             // The checks failed before anything was created.
@@ -119,7 +119,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     let status = match outcome {
         Ok(status) => status,
         Err(failure) => {
-            if up.give_up() {
+            if up.clean_up_failed_start() {
                 lock.undo();
             }
             return Err(failure);
@@ -131,11 +131,12 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
         false => console::start(&up.layout, &up.marker, &mut up.children, &up.session).await,
     };
     up.print(&status, context, console, options.output.unwrap_or(Format::Table))?;
-    let lost = if up.lost.is_empty() { Ok(()) } else { Err(lost_stores(&up.layout, &up.lost)) };
+    let lost =
+        if up.mdms_without_store.is_empty() { Ok(()) } else { Err(lost_stores(&up.layout, &up.mdms_without_store)) };
     if args.foreground {
         drop(lock);
         eprintln!("running; Ctrl-C stops the cluster");
-        up.stay(&interrupted).await?;
+        up.run_foreground(&interrupted).await?;
     }
     lost
 }
@@ -144,56 +145,56 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
 struct Up {
     layout: Layout,
     plan: Plan,
-    marker: Marker,
+    marker: ClusterFile,
     /// The directory had no cluster when this run began.
-    fresh: bool,
+    is_new: bool,
     /// The MDM quorum has answered, so the directory is kept on failure.
-    founded: bool,
+    has_quorum: bool,
     /// Stopped processes that can be started.
     to_start: Vec<Process>,
     /// MDMs whose store was lost (S18).
-    lost: Vec<Process>,
+    mdms_without_store: Vec<Process>,
     children: Children,
     session: Session,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Up {
     /// Runs all checks without writing anything.
     fn prepare(
         dir: PathBuf,
-        wishes: Wishes,
+        flags: UpFlags,
         otlp: Option<String>,
         options: &Options,
         trace: Trace,
     ) -> Result<Self, Failure> {
-        let existing = Marker::load(&dir)?;
-        let plan = plan(existing.as_ref(), wishes)?;
-        let fresh = existing.is_none();
-        let mut marker = existing.unwrap_or_else(|| Marker::new(&plan, Uuid::new_v4));
-        marker.set_counts(plan.counts);
-        let layout = marker.layout(dir);
+        let existing = ClusterFile::load(&dir)?;
+        let plan = plan(existing.as_ref(), flags)?;
+        let is_new = existing.is_none();
+        let mut cluster_file = existing.unwrap_or_else(|| ClusterFile::new(&plan, Uuid::new_v4));
+        cluster_file.set_counts(plan.counts);
+        let layout = cluster_file.layout(dir);
         let mut to_start = Vec::new();
-        let mut lost = Vec::new();
+        let mut mdms_without_store = Vec::new();
         let processes = layout.processes(plan.counts);
-        if fresh {
+        if is_new {
             check_unused(&layout, plan.counts)?;
         }
-        let alive = children::alive(&layout, &processes)?;
+        let alive = children::running_processes(&layout, &processes)?;
         if let Some(otlp) = otlp.map(|url| Some(url).filter(|url| !url.is_empty()))
-            && otlp != marker.otlp
+            && otlp != cluster_file.otlp
         {
-            marker.otlp = otlp;
+            cluster_file.otlp = otlp;
             if !alive.is_empty() {
                 eprintln!("running daemons use the new --otlp only after `pflex down` and `pflex up`");
             }
         }
         for process in processes {
-            if alive.contains(&process) || marker.is_removed(process) {
+            if alive.contains(&process) || cluster_file.is_removed(process) {
                 continue;
             }
-            if process.kind == Kind::Mdm && marker.is_made(process) && !layout.data_dir(process).exists() {
-                lost.push(process);
+            if process.kind == Kind::Mdm && cluster_file.is_created(process) && !layout.data_dir(process).exists() {
+                mdms_without_store.push(process);
                 continue;
             }
             if let Err(taken) = check_ports(&layout, process) {
@@ -206,45 +207,56 @@ impl Up {
             to_start.push(process);
         }
         // Without a majority there is nothing to wait for.
-        if lost.len() * 2 >= plan.counts.mdm as usize && !lost.is_empty() {
-            return Err(lost_stores(&layout, &lost));
+        if mdms_without_store.len() * 2 >= plan.counts.mdm as usize && !mdms_without_store.is_empty() {
+            return Err(lost_stores(&layout, &mdms_without_store));
         }
         if !to_start.is_empty() {
             check_space(&layout)?;
         }
         let session =
             Session::new(layout.mdm_members(plan.counts.mdm), DEFAULT_TIMEOUT, trace, &TlsContext::plaintext());
-        let patience = options.timeout.unwrap_or(PATIENCE);
+        let timeout = options.timeout.unwrap_or(STARTUP_TIMEOUT);
         let children = Children::default();
-        Ok(Self { layout, plan, marker, fresh, founded: false, to_start, lost, children, session, patience })
+        Ok(Self {
+            layout,
+            plan,
+            marker: cluster_file,
+            is_new,
+            has_quorum: false,
+            to_start,
+            mdms_without_store,
+            children,
+            session,
+            timeout,
+        })
     }
 
     async fn start(&mut self) -> Result<ClusterStatus, Failure> {
-        let deadline = Instant::now() + self.patience;
-        self.make()?;
+        let deadline = Instant::now() + self.timeout;
+        self.create_files()?;
         self.forget_earlier_cluster();
-        self.say_what_starts();
+        self.announce_start();
         self.launch(Kind::Mdm, |_, _| true)?;
         let complete = self.marker.complete;
         // Start known servers and clients early: restarting MDMs query them about the cluster they have followed before
         // electing a leader.
-        let known = |marker: &Marker, process: Process| complete && marker.is_made(process);
+        let known = |cluster_file: &ClusterFile, process: Process| complete && cluster_file.is_created(process);
         self.launch(Kind::Sds, known)?;
         self.launch(Kind::Sdc, known)?;
         // An MDM whose store is lost is not started, so a majority must then suffice.
-        let whole = self.lost.is_empty();
+        let whole = self.mdms_without_store.is_empty();
         let session = self.session.clone();
         let counts = self.plan.counts;
-        let quorum = |status: &ClusterStatus| if whole { populate::quorum_complete(status) } else { Ok(()) };
-        self.waiting(deadline).until(&session, quorum).await?;
-        self.founded = true;
+        let quorum = |status: &ClusterStatus| if whole { populate::check_quorum(status) } else { Ok(()) };
+        self.waiter(deadline).until(&session, quorum).await?;
+        self.has_quorum = true;
         if complete {
-            self.heed_removals(&session).await?;
+            self.skip_removed(&session).await?;
         } else {
             populate::create_domain(&session).await?;
         }
         // Also on a complete cluster: servers and clients that `up --sds` adds.
-        let new = |process: &Process| !complete || !self.marker.is_made(*process);
+        let new = |process: &Process| !complete || !self.marker.is_created(*process);
         for process in self.to_start.iter().filter(|process| new(process)) {
             match process.kind {
                 Kind::Mdm | Kind::Mgmt => {}
@@ -255,7 +267,7 @@ impl Up {
         let new: Vec<_> =
             self.to_start.iter().copied().filter(new).filter(|process| process.kind != Kind::Mdm).collect();
         for process in &new {
-            self.remember(*process)?;
+            self.record_created(*process)?;
         }
         self.launch(Kind::Sds, |_, process| new.contains(&process))?;
         self.launch(Kind::Sdc, |_, process| new.contains(&process))?;
@@ -264,32 +276,32 @@ impl Up {
         // The MDM's view of just-started processes may still describe their previous incarnation.
         let started = self.to_start.clone();
         let tls = self.session.tls().clone();
-        let opened = self.waiting(deadline).until_answering(&started, &tls).await?;
-        self.waiting(deadline).until_serving(&session, &servers, &opened).await?;
+        let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
+        self.waiter(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
             populate::create_pool(&session, counts.sds).await?;
             populate::create_volume(&session, clients.first().cloned()).await?;
-            populate::close_access(&session).await?;
+            populate::require_authentication(&session).await?;
         }
-        let short = if complete { populate::short_pools(&session).await? } else { BTreeSet::new() };
+        let short = if complete { populate::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
         let own = [servers, clients.clone()].concat();
         let well = |status: &ClusterStatus| {
-            populate::all_active(status, &clients)?;
+            populate::check_all_active(status, &clients)?;
             match (whole, complete) {
                 (false, _) => Ok(()),
-                (true, false) => populate::healthy(status),
+                (true, false) => populate::check_healthy(status),
                 // An existing cluster may have faults that `up` cannot fix.
-                (true, true) => populate::well_but_for_others(status, &own, &short),
+                (true, true) => populate::check_own_health(status, &own, &short),
             }
         };
-        let status = self.waiting(deadline).until(&session, well).await?;
-        if whole && let Err(why) = populate::healthy(&status) {
+        let status = self.waiter(deadline).until(&session, well).await?;
+        if whole && let Err(why) = populate::check_healthy(&status) {
             eprintln!("warning: all processes of this directory are running, but the cluster is {why}");
         }
         if !complete {
             if counts.sdc > 0 {
                 let address = self.nbd_address();
-                self.waiting(deadline).until_open(address, populate::VOLUME).await?;
+                self.waiter(deadline).until_open(address, populate::VOLUME).await?;
             }
             self.marker.complete = true;
             self.marker.save(self.layout.dir())?;
@@ -299,15 +311,15 @@ impl Up {
 
     /// Stops starting servers and clients that were removed from the cluster, even if the name is added again: the
     /// cluster does not know their devices, and wiping those is the operator's decision.
-    async fn heed_removals(&mut self, session: &Session) -> Result<(), Failure> {
-        let existing = populate::existing(session).await?;
+    async fn skip_removed(&mut self, session: &Session) -> Result<(), Failure> {
+        let existing = populate::existing_components(session).await?;
         for process in self.layout.processes(self.plan.counts) {
             let known = process.kind == Kind::Mdm || existing.contains(&process.name());
-            if known || !self.marker.is_made(process) || self.marker.is_removed(process) {
+            if known || !self.marker.is_created(process) || self.marker.is_removed(process) {
                 continue;
             }
             if self.to_start.contains(&process) {
-                down::stop(&self.layout, &[process], down::CLEAN_STOP)?;
+                down::stop(&self.layout, &[process], down::STOP_GRACE)?;
                 self.children.forget(process);
                 self.to_start.retain(|other| *other != process);
             }
@@ -321,29 +333,29 @@ impl Up {
     }
 
     /// Creates the files of new daemons and the stores of new MDMs.
-    fn make(&mut self) -> Result<(), Failure> {
+    fn create_files(&mut self) -> Result<(), Failure> {
         self.marker.save(self.layout.dir())?;
         for process in self.to_start.clone() {
             if !self.layout.config_file(process).exists() {
                 configs::write(&self.layout, &self.marker, process)?;
             }
-            if process.kind == Kind::Mdm && !self.marker.is_made(process) {
+            if process.kind == Kind::Mdm && !self.marker.is_created(process) {
                 let file = configs::mdm(&self.layout, &self.marker, process);
                 daemon::init_mdm(&process.to_string(), file)?;
-                self.remember(process)?;
+                self.record_created(process)?;
             }
         }
         Ok(())
     }
 
     /// Records a process's store before its first run, so that a store missing later counts as lost.
-    fn remember(&mut self, process: Process) -> Result<(), Failure> {
-        self.marker.set_made(process);
+    fn record_created(&mut self, process: Process) -> Result<(), Failure> {
+        self.marker.set_created(process);
         self.marker.save(self.layout.dir())
     }
 
     /// Starts those processes of a kind that are `wanted`.
-    fn launch(&mut self, kind: Kind, wanted: impl Fn(&Marker, Process) -> bool) -> Result<(), Failure> {
+    fn launch(&mut self, kind: Kind, wanted: impl Fn(&ClusterFile, Process) -> bool) -> Result<(), Failure> {
         let of_kind = self.to_start.iter().filter(|process| process.kind == kind);
         for process in of_kind.filter(|process| wanted(&self.marker, **process)) {
             self.children.start(&self.layout, *process, self.marker.otlp.as_deref())?;
@@ -351,11 +363,11 @@ impl Up {
         Ok(())
     }
 
-    fn waiting(&mut self, deadline: Instant) -> Waiting<'_> {
-        Waiting { layout: &self.layout, children: &mut self.children, deadline, patience: self.patience }
+    fn waiter(&mut self, deadline: Instant) -> StartupWaiter<'_> {
+        StartupWaiter { layout: &self.layout, children: &mut self.children, deadline, timeout: self.timeout }
     }
 
-    fn say_what_starts(&self) {
+    fn announce_start(&self) {
         if self.to_start.is_empty() {
             eprintln!("all processes are already running");
         } else {
@@ -369,12 +381,12 @@ impl Up {
 
     /// Cleans up after a failed first start: kills the children and, if no quorum formed, removes the files. Returns
     /// whether the files were removed.
-    fn give_up(&mut self) -> bool {
-        if !self.fresh {
+    fn clean_up_failed_start(&mut self) -> bool {
+        if !self.is_new {
             return false;
         }
         self.children.kill();
-        if self.founded {
+        if self.has_quorum {
             return false;
         }
         for process in &self.to_start {
@@ -398,17 +410,19 @@ impl Up {
         let members = self.layout.mdm_members(self.plan.counts.mdm);
         let default = cluster_dir(None).ok();
         let entered = context::path().and_then(|path| {
-            ContextFile::change(&path, |file| contexts::enter(file, default.as_deref(), self.layout.dir(), &members))
+            ContextFile::change(&path, |file| {
+                contexts::make_current(file, default.as_deref(), self.layout.dir(), &members)
+            })
         });
-        let Entered { name, before } = match entered {
+        let ContextSwitch { name, previous } = match entered {
             Ok(entered) => entered,
             Err(failure) => {
                 eprintln!("warning: no context was written for this cluster: {failure}");
                 return None;
             }
         };
-        if let Some(before) = before {
-            eprintln!("the current context is now {name} (was {before})");
+        if let Some(previous) = previous {
+            eprintln!("the current context is now {name} (was {previous})");
         }
         // Environment variables override the context and may point to another cluster.
         match Target::default().members(self.session.tls()) {
@@ -455,15 +469,15 @@ impl Up {
     }
 
     /// Reports exiting daemons until a signal arrives, then stops the rest in order.
-    async fn stay(&mut self, interrupted: &pflex_common::shutdown::Shutdown) -> Result<(), Failure> {
+    async fn run_foreground(&mut self, interrupted: &pflex_common::shutdown::Shutdown) -> Result<(), Failure> {
         let mut period = tokio::time::interval(FOREGROUND_PERIOD);
         loop {
             tokio::select! {
                 () = interrupted.cancelled() => break,
-                _ = period.tick() => self.children.take_ended().iter().for_each(|what| eprintln!("{what}")),
+                _ = period.tick() => self.children.take_exited().iter().for_each(|what| eprintln!("{what}")),
             }
         }
-        down::stop(&self.layout, &self.layout.with_console(self.plan.counts), down::CLEAN_STOP)
+        down::stop(&self.layout, &self.layout.with_console(self.plan.counts), down::STOP_GRACE)
     }
 
     /// The names of a kind's objects in the cluster.
@@ -482,7 +496,7 @@ impl Up {
 /// Fails if a process directory of a new cluster already exists. Zero-based names are checked too: they may belong to a
 /// cluster whose `cluster.toml` was lost.
 fn check_unused(layout: &Layout, counts: Counts) -> Result<(), Failure> {
-    let earlier = Layout::new(layout.dir().to_owned(), 0, Directories::FromZero);
+    let earlier = Layout::new(layout.dir().to_owned(), 0, DirectoryNumbering::FromZero);
     let mut dirs = [layout, &earlier].into_iter().flat_map(|layout| {
         layout.processes(counts).into_iter().map(|process| layout.process_dir(process)).collect::<Vec<_>>()
     });
@@ -523,12 +537,12 @@ fn check_space(layout: &Layout) -> Result<(), Failure> {
     };
     let system = rustix::fs::statvfs(layout.dir()).map_err(failed)?;
     let free = system.f_bavail.saturating_mul(system.f_frsize);
-    if free < LEAST_FREE_BYTES {
+    if free < MIN_FREE_BYTES {
         return Err(Failure::new(
             Exit::Conflict,
             format!("the disk of {} is full: {} free", layout.dir().display(), format_size(free)),
         )
-        .remedy(format!("free at least {} there, or give another --dir", format_size(LEAST_FREE_BYTES))));
+        .remedy(format!("free at least {} there, or give another --dir", format_size(MIN_FREE_BYTES))));
     }
     Ok(())
 }

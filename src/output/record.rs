@@ -109,7 +109,7 @@ impl<T: Into<Value>> From<Option<T>> for Value {
 
 /// Which tables show a field. Data formats have all of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Show {
+pub(super) enum Visibility {
     Always,
     /// The single-object view and the wide table.
     Detail,
@@ -122,7 +122,7 @@ pub(super) struct Field {
     pub(super) key: &'static str,
     pub(super) title: &'static str,
     pub(super) value: Value,
-    pub(super) show: Show,
+    pub(super) show: Visibility,
 }
 
 /// An object to print.
@@ -141,28 +141,28 @@ impl Record {
     /// Adds a field that every table shows under `title`.
     #[must_use]
     pub(crate) fn column(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
-        self.field(key, title, value.into(), Show::Always)
+        self.field(key, title, value.into(), Visibility::Always)
     }
 
     /// Adds a field that only the wide table shows.
     #[must_use]
     pub(crate) fn wide(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
-        self.field(key, title, value.into(), Show::Wide)
+        self.field(key, title, value.into(), Visibility::Wide)
     }
 
     /// Adds a field that the single-object view and the wide table show.
     #[must_use]
     pub(crate) fn detail(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
-        self.field(key, title, value.into(), Show::Detail)
+        self.field(key, title, value.into(), Visibility::Detail)
     }
 
     /// Adds a field that only the data formats include.
     #[must_use]
     pub(crate) fn hidden(self, key: &'static str, value: impl Into<Value>) -> Self {
-        self.field(key, "", value.into(), Show::Never)
+        self.field(key, "", value.into(), Visibility::Never)
     }
 
-    fn field(mut self, key: &'static str, title: &'static str, value: Value, show: Show) -> Self {
+    fn field(mut self, key: &'static str, title: &'static str, value: Value, show: Visibility) -> Self {
         debug_assert!(self.fields.iter().all(|field| field.key != key), "key {key} twice");
         self.fields.push(Field { key, title, value, show });
         self
@@ -171,18 +171,18 @@ impl Record {
     /// Returns the fields shown in a list.
     pub(super) fn shown(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
-            Show::Always => true,
-            Show::Detail | Show::Wide => wide,
-            Show::Never => false,
+            Visibility::Always => true,
+            Visibility::Detail | Visibility::Wide => wide,
+            Visibility::Never => false,
         })
     }
 
     /// Returns the fields shown in the single-object view.
     pub(super) fn page(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
-            Show::Always | Show::Detail => true,
-            Show::Wide => wide,
-            Show::Never => false,
+            Visibility::Always | Visibility::Detail => true,
+            Visibility::Wide => wide,
+            Visibility::Never => false,
         })
     }
 

@@ -54,7 +54,7 @@ fn block(value: &Value, depth: usize, text: &mut String) {
 /// The value on one line, or none if it takes several.
 fn scalar(value: &Value) -> Option<String> {
     match value {
-        Value::Text(text) | Value::State { value: text, .. } if bare(text) => Some(text.clone()),
+        Value::Text(text) | Value::State { value: text, .. } if is_plain_scalar(text) => Some(text.clone()),
         Value::List(values) if values.is_empty() => Some("[]".to_owned()),
         Value::Object(fields) if fields.is_empty() => Some("{}".to_owned()),
         Value::List(_) | Value::Object(_) => None,
@@ -68,7 +68,7 @@ fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-fn bare(text: &str) -> bool {
+fn is_plain_scalar(text: &str) -> bool {
     const WORDS: [&str; 10] = ["true", "false", "yes", "no", "on", "off", "null", "y", "n", "inf"];
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '/' | '.');
     text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')

@@ -41,12 +41,12 @@ impl Account {
     }
 
     /// Configures the command to run as this user, without root's environment.
-    pub(super) fn running<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+    pub(super) fn run_as<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.uid(self.uid).gid(self.gid).env_clear().current_dir("/")
     }
 
     /// Makes this user the owner of `path`; the group is unchanged.
-    pub(super) fn own(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn chown(&self, path: &Path) -> io::Result<()> {
         chown(path, Some(self.uid), None)
     }
 
@@ -60,7 +60,7 @@ impl Account {
     pub(super) fn secret_file(&self, secret: &str) -> io::Result<NamedTempFile> {
         let mut file = NamedTempFile::new_in("/run")?;
         file.write_all(secret.as_bytes())?;
-        self.own(file.path()).map(|()| file)
+        self.chown(file.path()).map(|()| file)
     }
 
     /// Atomically replaces a file owned by this user.

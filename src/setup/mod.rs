@@ -30,9 +30,9 @@ use account::Account;
 /// The context by which root's commands find the cluster.
 const CONTEXT: &str = "system";
 /// Time for a daemon to become healthy: a server formats its disks, and an MDM fetches the state.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Directories that the unit's hardening hides, or that are emptied when the unit or host stops.
-const NO_PLACE_FOR_DEVICES: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
+const FORBIDDEN_DEVICE_DIRS: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -129,7 +129,7 @@ fn address_flag(host: &str) -> Result<String, Failure> {
 fn device_flag(path: PathBuf) -> Result<String, Failure> {
     let failed = |error| Failure::io(format!("--device {}", path.display()), error);
     let absolute = std::path::absolute(&path).map_err(failed)?;
-    if let Some(dir) = NO_PLACE_FOR_DEVICES.into_iter().find(|dir| absolute.starts_with(dir)) {
+    if let Some(dir) = FORBIDDEN_DEVICE_DIRS.into_iter().find(|dir| absolute.starts_with(dir)) {
         let why = format!("--device {}: the service does not see {dir}, or it is not persistent", path.display());
         return Err(Failure::new(Exit::Usage, why).remedy("use a disk, or a directory such as /var/lib/pflex/sds"));
     }
@@ -149,11 +149,11 @@ fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) 
         }
         account.adopt(&role.joined_config(), &config)?;
     }
-    let settings = Settings::read(role.word(), &config)?;
+    let settings = Settings::read(role.as_str(), &config)?;
     if let Err(failure) = add_context(role, &settings) {
         eprintln!("cannot add the cluster to root's context file: {failure}");
     }
-    unit::start(role, &settings, options.timeout.unwrap_or(PATIENCE))?;
+    unit::start(role, &settings, options.timeout.unwrap_or(STARTUP_TIMEOUT))?;
     eprintln!("{} is running and starts at boot; its configuration is {}", role.unit(), config.display());
     Ok(())
 }
@@ -166,7 +166,7 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     // Pass the token in a file, because every user can read command lines.
     let token = token.map(|token| account.secret_file(token)).transpose().map_err(failed)?;
     command.args(token.as_ref().map(|file| format!("--join=file:{}", file.path().display())));
-    let output = account.running(&mut command).output().map_err(failed)?;
+    let output = account.run_as(&mut command).output().map_err(failed)?;
     let said = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
         // Omit the configuration's path from the child's output: the file is about to move.

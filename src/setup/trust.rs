@@ -3,7 +3,7 @@
 
 use std::{fs, io, path::Path};
 
-use pflex_common::tls::{self, AUTHORITY};
+use pflex_common::tls::{self, CA_CERTIFICATE};
 
 use super::{Account, unit::systemctl};
 use crate::{
@@ -26,10 +26,10 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     }
     let mut changed = false;
     for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
-        let (settings, unit) = (Settings::read(role.word(), &role.system_config())?, role.unit());
+        let (settings, unit) = (Settings::read(role.as_str(), &role.system_config())?, role.unit());
         let Some(dir) = settings.tls_dir() else { continue };
         // Mark renewal as due, so that the daemon gets a certificate from the new CA at once.
-        for (name, text) in [(RENEWAL_DUE, "0"), (AUTHORITY, &authorities)] {
+        for (name, text) in [(RENEWAL_DUE, "0"), (CA_CERTIFICATE, &authorities)] {
             let path = dir.join(name);
             account.replace(&path, text).map_err(|error| Failure::io(format!("write {}", path.display()), error))?;
         }
@@ -47,6 +47,6 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
 /// Whether a daemon could load a CA certificate from `text`.
 fn is_certificate(text: &str) -> io::Result<bool> {
     let dir = tempfile::tempdir()?;
-    fs::write(dir.path().join(AUTHORITY), text)?;
-    Ok(tls::authority(dir.path()).is_ok_and(|roots| !roots.is_empty()))
+    fs::write(dir.path().join(CA_CERTIFICATE), text)?;
+    Ok(tls::load_cas(dir.path()).is_ok_and(|roots| !roots.is_empty()))
 }

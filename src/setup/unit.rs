@@ -18,12 +18,12 @@ use crate::{
     units::format_duration,
 };
 
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of one health probe: a daemon that waits for the cluster accepts the connection and does not answer.
-const ONE_PROBE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Enables and starts the unit, and waits until the daemon reports healthy.
-pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Result<(), Failure> {
+pub(super) fn start(role: Role, settings: &Settings, timeout: Duration) -> Result<(), Failure> {
     let (unit, started) = (role.unit(), Instant::now());
     let failed = |exit, why: &str| {
         Failure::new(exit, format!("start {unit}: {why}"))
@@ -40,15 +40,15 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
-    while !runtime.block_on(is_well(&endpoint.on_this_host(), &tls)) {
+    while !runtime.block_on(is_healthy(&endpoint.wildcard_to_loopback(), &tls)) {
         systemctl(&["is-active", &unit]).map_err(|_| failed(Exit::Failed, "the daemon exited"))?;
-        if started.elapsed() > patience {
+        if started.elapsed() > timeout {
             return Err(failed(
                 Exit::TimedOut,
-                &format!("the daemon is not healthy after {}", format_duration(patience)),
+                &format!("the daemon is not healthy after {}", format_duration(timeout)),
             ));
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -57,12 +57,12 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
 /// the system's. A failure for one disk is only reported, so that the others still serve.
 pub(super) fn grant_disks() -> Result<(), Failure> {
     let account = Account::find()?;
-    for path in Settings::read(Role::Sds.word(), &Role::Sds.system_config())?.devices() {
+    for path in Settings::read(Role::Sds.as_str(), &Role::Sds.system_config())?.devices() {
         // Only paths in /dev: elsewhere the service account could replace its file with a symlink to another disk.
         let is_disk = path.starts_with("/dev")
             && !path.starts_with("/dev/shm")
             && fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
-        if is_disk && let Err(error) = account.own(&path) {
+        if is_disk && let Err(error) = account.chown(&path) {
             eprintln!("cannot change the owner of {}: {error}", path.display());
         }
     }
@@ -72,7 +72,7 @@ pub(super) fn grant_disks() -> Result<(), Failure> {
 /// Prints a drop-in with the daemon's required mounts. Raw disks are left out: a server starts without one that has
 /// failed.
 pub(super) fn print_mounts(role: Role) -> Result<(), Failure> {
-    let settings = Settings::read(role.word(), &role.system_config())?;
+    let settings = Settings::read(role.as_str(), &role.system_config())?;
     let paths = settings.data_dir().into_iter().chain(settings.tls_dir().map(Path::to_owned)).chain(settings.devices());
     let lines: Vec<_> = paths.filter(|path| !path.starts_with("/dev")).map(|path| requirement(&path)).collect();
     output::write_out(&format!("[Unit]\n{}", lines.concat()))
@@ -84,8 +84,8 @@ fn requirement(path: &Path) -> String {
     format!("RequiresMountsFor=\"{quoted}\"\n")
 }
 
-async fn is_well(endpoint: &Endpoint, tls: &TlsContext) -> bool {
-    matches!(tokio::time::timeout(ONE_PROBE, fetch_page(endpoint, "/health", tls)).await, Ok(Ok((200, _))))
+async fn is_healthy(endpoint: &Endpoint, tls: &TlsContext) -> bool {
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, fetch_page(endpoint, "/health", tls)).await, Ok(Ok((200, _))))
 }
 
 pub(super) fn systemctl(words: &[&str]) -> Result<(), String> {

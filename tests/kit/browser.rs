@@ -9,8 +9,8 @@ use std::{
 use serde_json::{Value, json};
 
 /// Timeout for a page to show something.
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Browser {
     driver: Child,
@@ -52,7 +52,7 @@ impl Browser {
         let options = json!({"args": flags});
         let wanted = json!({"capabilities": {"alwaysMatch": {"browserName": "chrome", "goog:chromeOptions": options}}});
         let url = format!("http://127.0.0.1:{port}/session");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Ok(answer) = post(&url, &wanted) {
                 let id = answer["sessionId"].as_str().expect("a session has an id");
@@ -60,17 +60,17 @@ impl Browser {
                 return browser;
             }
             assert!(Instant::now() < deadline, "chromedriver makes no session");
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     pub(crate) fn open(&self, url: &str) {
-        self.ask("url", &json!({"url": url}));
+        self.send_command("url", &json!({"url": url}));
     }
 
     /// Runs a script in the page and returns what it returns.
     pub(crate) fn script(&self, script: &str, arguments: &[&str]) -> Value {
-        self.ask("execute/sync", &json!({"script": script, "args": arguments}))
+        self.send_command("execute/sync", &json!({"script": script, "args": arguments}))
     }
 
     /// Waits until the page shows this text, and returns how long that took.
@@ -90,10 +90,10 @@ impl Browser {
     fn wait(&self, what: &str, script: &str, argument: &str) -> Duration {
         let began = Instant::now();
         while self.script(script, &[argument]) != true {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 panic!("waited for {what}; the page says: {}", self.script("return document.body.innerText", &[]));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         began.elapsed()
     }
@@ -101,12 +101,12 @@ impl Browser {
     /// Types into a field of an action's form, or selects an option there.
     pub(crate) fn fill(&self, action: &str, field: &str, text: &str) {
         let element = self.find(&format!("#do-{action} [name={field}]"));
-        self.ask(&format!("element/{element}/value"), &json!({"text": text}));
+        self.send_command(&format!("element/{element}/value"), &json!({"text": text}));
     }
 
     pub(crate) fn click(&self, selector: &str) {
         let element = self.find(selector);
-        self.ask(&format!("element/{element}/click"), &json!({}));
+        self.send_command(&format!("element/{element}/click"), &json!({}));
     }
 
     /// Sets the viewport width in pixels. `None` restores the initial width.
@@ -118,13 +118,13 @@ impl Browser {
             }
             None => ("Emulation.clearDeviceMetricsOverride", json!({})),
         };
-        self.ask("goog/cdp/execute", &json!({"cmd": command, "params": size}));
+        self.send_command("goog/cdp/execute", &json!({"cmd": command, "params": size}));
     }
 
     /// Sets the preferred colour scheme, `light` or `dark`.
-    pub(crate) fn prefer(&self, theme: &str) {
+    pub(crate) fn set_theme(&self, theme: &str) {
         let features = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
-        self.ask("goog/cdp/execute", &json!({"cmd": "Emulation.setEmulatedMedia", "params": features}));
+        self.send_command("goog/cdp/execute", &json!({"cmd": "Emulation.setEmulatedMedia", "params": features}));
     }
 
     /// Returns the page's accessibility violations, one line each, for the rules with this tag (empty for all).
@@ -139,20 +139,20 @@ impl Browser {
     }
 
     /// Returns a PNG screenshot of the whole page in this theme.
-    pub(crate) fn picture(&self, theme: &str) -> Vec<u8> {
-        self.prefer(theme);
+    pub(crate) fn screenshot(&self, theme: &str) -> Vec<u8> {
+        self.set_theme(theme);
         let params = json!({"format": "png", "captureBeyondViewport": true});
-        let answer = self.ask("goog/cdp/execute", &json!({"cmd": "Page.captureScreenshot", "params": params}));
+        let answer = self.send_command("goog/cdp/execute", &json!({"cmd": "Page.captureScreenshot", "params": params}));
         from_base64(answer["data"].as_str().expect("a picture"))
     }
 
     fn find(&self, selector: &str) -> String {
-        let found = self.ask("element", &json!({"using": "css selector", "value": selector}));
+        let found = self.send_command("element", &json!({"using": "css selector", "value": selector}));
         let id = found.as_object().and_then(|object| object.values().next()).and_then(Value::as_str);
         id.expect("an element has an id").to_owned()
     }
 
-    fn ask(&self, command: &str, body: &Value) -> Value {
+    fn send_command(&self, command: &str, body: &Value) -> Value {
         post(&format!("{}/{command}", self.session), body).unwrap_or_else(|why| panic!("{command} {body}: {why}"))
     }
 }

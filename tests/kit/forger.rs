@@ -16,7 +16,7 @@ use pflex_proto::{
     token::SessionKey,
 };
 
-use super::io::PATIENCE;
+use super::io::TIMEOUT;
 
 pub(crate) struct Forger {
     stream: TcpStream,
@@ -25,14 +25,14 @@ pub(crate) struct Forger {
 
 impl Forger {
     /// Connects to a device and performs the handshake as this client.
-    pub(crate) fn greet(
+    pub(crate) fn connect(
         at: SocketAddr,
         cluster: ClusterId,
         device: DeviceId,
         (sdc, process): (SdcId, ProcessId),
     ) -> Self {
         let stream = TcpStream::connect(at).expect("it listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         let mut forger = Self { stream, requests: 0 };
         let peer = Peer::Sdc { sdc, process };
         // Use the oldest version, as clients of older releases do.
@@ -47,12 +47,12 @@ impl Forger {
 
     pub(crate) fn open(&mut self, request: &OpenSession) -> Result<SessionOpened, RefusalCode> {
         self.send(FrameKind::OpenSession, request);
-        self.answer(FrameKind::SessionOpened)
+        self.receive_reply(FrameKind::SessionOpened)
     }
 
     pub(crate) fn flush(&mut self, request: &FlushRequest, key: &SessionKey) -> Result<FlushReply, RefusalCode> {
         self.send_sealed(FrameKind::Flush, request, key);
-        self.answer(FrameKind::FlushReply)
+        self.receive_reply(FrameKind::FlushReply)
     }
 
     /// Reads a range that was never written, so the reply has no payload.
@@ -62,13 +62,13 @@ impl Forger {
         key: &SessionKey,
     ) -> Result<ReadReply, RefusalCode> {
         self.send_sealed(FrameKind::ReadWithToken, request, key);
-        self.answer(FrameKind::ReadReply)
+        self.receive_reply(FrameKind::ReadReply)
     }
 
     fn send_sealed(&mut self, kind: FrameKind, request: &impl Wire, key: &SessionKey) {
         let mut frame = Vec::new();
         self.requests += 1;
-        let seal = |header: &_, body: &mut Vec<u8>| key.seal(header, request, body);
+        let seal = |header: &_, body: &mut Vec<u8>| key.append_with_mac(header, request, body);
         encode_frame_with(kind, self.requests, 0, &mut frame, seal);
         self.stream.write_all(&frame).expect("it is connected");
     }
@@ -80,7 +80,7 @@ impl Forger {
         self.stream.write_all(&frame).expect("it is connected");
     }
 
-    fn answer<T: Wire>(&mut self, expected: FrameKind) -> Result<T, RefusalCode> {
+    fn receive_reply<T: Wire>(&mut self, expected: FrameKind) -> Result<T, RefusalCode> {
         let (header, body) = self.receive();
         if header.kind == expected {
             return Ok(header.decode(&body).expect("it decodes"));

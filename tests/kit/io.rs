@@ -11,18 +11,18 @@ use serde_json::Value;
 use super::{Cluster, stderr};
 
 /// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const BLOCK: u64 = 4_096;
 pub(crate) const MIB: u64 = 1 << 20;
 /// The size of the background writer's range. Static test data lies beyond it.
-pub(crate) const WRITTEN: u64 = 64 * MIB;
+pub(crate) const WRITER_RANGE: u64 = 64 * MIB;
 
 pub(crate) fn disk(cluster: &Cluster) -> NbdClient {
     disk_of(cluster, "demo")
 }
 
 pub(crate) fn disk_of(cluster: &Cluster, volume: &str) -> NbdClient {
-    NbdClient::open(cluster.at(8005), volume, PATIENCE).expect("the volume is exported")
+    NbdClient::open(cluster.at(8005), volume, TIMEOUT).expect("the volume is exported")
 }
 
 pub(crate) fn block(stamp: u64) -> Vec<u8> {
@@ -36,16 +36,16 @@ pub(crate) fn expect_block(disk: &mut NbdClient, offset: u64, stamp: u64) {
 }
 
 /// Writes one block in each of `chunks` chunks beyond the background writer's range.
-pub(crate) fn keep(disk: &mut NbdClient, chunks: u64) {
+pub(crate) fn write_static_data(disk: &mut NbdClient, chunks: u64) {
     for n in 0..chunks {
-        disk.write(WRITTEN + n * MIB, &block(n + 1), false).expect("all is well");
+        disk.write(WRITER_RANGE + n * MIB, &block(n + 1), false).expect("all is well");
     }
 }
 
-/// Asserts that the blocks written by `keep` are unchanged.
-pub(crate) fn expect_kept(disk: &mut NbdClient, chunks: u64) {
+/// Asserts that the blocks written by `write_static_data` are unchanged.
+pub(crate) fn expect_static_data(disk: &mut NbdClient, chunks: u64) {
     for n in 0..chunks {
-        expect_block(disk, WRITTEN + n * MIB, n + 1);
+        expect_block(disk, WRITER_RANGE + n * MIB, n + 1);
     }
 }
 
@@ -57,7 +57,7 @@ fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
             return;
         }
         // Spread the writes over all chunks of the range, so that every PG gets IO.
-        let offset = n.wrapping_mul(7_919) % (WRITTEN / BLOCK) * BLOCK;
+        let offset = n.wrapping_mul(7_919) % (WRITER_RANGE / BLOCK) * BLOCK;
         disk.write(offset, &block(n), false).unwrap_or_else(|error| panic!("write {n}: {error}"));
         expect_block(&mut disk, offset, n);
         done.fetch_add(1, Ordering::Relaxed);
@@ -83,7 +83,7 @@ pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Se
 
 /// Polls `found` until it returns a value. Panics with `what` on timeout.
 pub(crate) fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = found() {
             return found;
@@ -93,8 +93,8 @@ pub(crate) fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) ->
     }
 }
 
-pub(crate) fn until(cluster: &Cluster, words: &str, wanted: impl Fn(&Value) -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn wait_for_json(cluster: &Cluster, words: &str, wanted: impl Fn(&Value) -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let output = cluster.run(words, &["-o", "json"]);
         let json = serde_json::from_slice(&output.stdout).unwrap_or_default();

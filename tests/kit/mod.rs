@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Maximum attempts to find free ports.
-const MOST_TRIES: u16 = 50;
+const MAX_PORT_ATTEMPTS: u16 = 50;
 
 pub(crate) struct Cluster {
     home: tempfile::TempDir,
@@ -23,16 +23,16 @@ pub(crate) struct Cluster {
 }
 
 /// A daemon started without `up`, and killed on drop.
-pub(crate) struct ByHand(Child);
+pub(crate) struct Daemon(Child);
 
-impl Drop for ByHand {
+impl Drop for Daemon {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-impl ByHand {
+impl Daemon {
     pub(crate) fn pid(&self) -> u32 {
         self.0.id()
     }
@@ -48,18 +48,18 @@ impl Drop for Cluster {
 impl Cluster {
     /// Starts one MDM, two servers and one client, without a console.
     pub(crate) fn start() -> Self {
-        Self::start_of("--mdm 1 --sds 2 --sdc 1")
+        Self::start_with("--mdm 1 --sds 2 --sdc 1")
     }
 
     /// Starts a cluster with these flags of `up`.
-    pub(crate) fn start_of(counts: &str) -> Self {
-        Self::start_in(counts, |_, _| {})
+    pub(crate) fn start_with(counts: &str) -> Self {
+        Self::start_prepared(counts, |_, _| {})
     }
 
-    /// Like `start_of`, but first calls `prepare` with the cluster's directory and port offset.
-    pub(crate) fn start_in(counts: &str, prepare: impl Fn(&Path, u16)) -> Self {
+    /// Like `start_with`, but first calls `prepare` with the cluster's directory and port offset.
+    pub(crate) fn start_prepared(counts: &str, prepare: impl Fn(&Path, u16)) -> Self {
         let mut cluster = Self { home: tempfile::tempdir().expect("a temporary directory"), port_offset: 0 };
-        for attempt in 0..MOST_TRIES {
+        for attempt in 0..MAX_PORT_ATTEMPTS {
             let dir = cluster.dir().display().to_string();
             // Tests run in parallel: spread their ports, and let `up` detect conflicts. Stay below the ephemeral range
             // (32,768 and up), where an outgoing connection could take the port of a process that is down.
@@ -80,7 +80,7 @@ impl Cluster {
             assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
             return cluster;
         }
-        panic!("no free ports in {MOST_TRIES} tries");
+        panic!("no free ports in {MAX_PORT_ATTEMPTS} tries");
     }
 
     pub(crate) fn dir(&self) -> PathBuf {
@@ -148,12 +148,12 @@ impl Cluster {
     }
 
     /// Starts a daemon without `up`, as an operator would.
-    pub(crate) fn by_hand(&self, process: &str) -> ByHand {
+    pub(crate) fn start_daemon(&self, process: &str) -> Daemon {
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.arg(kind).arg("--config").arg(config).env_clear().stdin(Stdio::null()).stderr(Stdio::null());
-        ByHand(command.spawn().expect("the binary runs"))
+        Daemon(command.spawn().expect("the binary runs"))
     }
 
     pub(crate) fn kill(&self, process: &str) {

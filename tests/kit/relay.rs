@@ -30,7 +30,7 @@ struct Faults {
 }
 
 /// Address substitutions for replies: original and replacement.
-type Renamed = Arc<Vec<(String, String)>>;
+type AddressRewrites = Arc<Vec<(String, String)>>;
 
 pub(crate) struct Relay {
     address: SocketAddr,
@@ -44,7 +44,7 @@ impl Relay {
         let relay = Self { address: listener.local_addr().expect("it listens"), faults: Arc::default() };
         // The target's own address is replaced with the relay's, too.
         let renamed = renamed.into_iter().chain([(target, relay.address)]);
-        let renamed: Renamed = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
+        let renamed: AddressRewrites = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
         assert!(renamed.iter().all(|(from, to)| from.len() == to.len()), "lengths are on the wire: {renamed:?}");
         let faults = Arc::clone(&relay.faults);
         // Runs until the test process exits.
@@ -54,7 +54,7 @@ impl Relay {
                 let (Ok(from), Ok(to)) = (client.try_clone(), server.try_clone()) else { continue };
                 let (there, back) = (Arc::clone(&faults), Arc::clone(&faults));
                 let renamed = Arc::clone(&renamed);
-                thread::spawn(move || pump(from, to, &there, &Renamed::default()));
+                thread::spawn(move || pump(from, to, &there, &AddressRewrites::default()));
                 thread::spawn(move || pump(server, client, &back, &renamed));
             }
         });
@@ -66,7 +66,7 @@ impl Relay {
     }
 
     /// Stops forwarding, or resumes it with the data that was held back.
-    pub(crate) fn fall_silent(&self, silent: bool) {
+    pub(crate) fn drop_all_packets(&self, silent: bool) {
         self.faults.is_silent.store(silent, Ordering::Relaxed);
     }
 
@@ -77,7 +77,7 @@ impl Relay {
 }
 
 /// Forwards bytes in one direction until either side closes.
-fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Renamed) {
+fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &AddressRewrites) {
     drop(from.set_read_timeout(Some(PAUSE)));
     drop(to.set_nodelay(true));
     let (mut buffer, mut held) = (vec![0; 1 << 16], Vec::new());
@@ -99,7 +99,7 @@ fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Renam
             let found: Vec<_> = memchr::memmem::find_iter(&held, from.as_bytes()).collect();
             found.into_iter().for_each(|at| held[at..at + to.len()].copy_from_slice(to.as_bytes()));
         }
-        let rest = if is_whole { Vec::new() } else { held.split_off(held.len() - begun(&held, renamed)) };
+        let rest = if is_whole { Vec::new() } else { held.split_off(held.len() - partial_address_len(&held, renamed)) };
         if to.write_all(&held).is_err() {
             break;
         }
@@ -110,7 +110,7 @@ fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Renam
 }
 
 /// Returns the length of the suffix of `bytes` that could be the start of an address.
-fn begun(bytes: &[u8], renamed: &Renamed) -> usize {
+fn partial_address_len(bytes: &[u8], renamed: &AddressRewrites) -> usize {
     let longest = |(from, _): &(String, String)| {
         (1..from.len().min(bytes.len() + 1)).rev().find(|length| bytes.ends_with(&from.as_bytes()[..*length]))
     };

@@ -11,10 +11,10 @@ use std::{
 };
 
 /// The size of one read.
-const PART: usize = 1 << 20;
+const READ_SIZE: usize = 1 << 20;
 
 /// Returns the encodings of `bytes` to search for.
-pub(crate) fn forms(bytes: &[u8]) -> Vec<Vec<u8>> {
+pub(crate) fn encodings(bytes: &[u8]) -> Vec<Vec<u8>> {
     let lower: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     vec![bytes.to_vec(), lower.to_uppercase().into_bytes(), lower.into_bytes()]
 }
@@ -31,31 +31,31 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
         let (start, end) = (address(start), address(end));
         // The kernel's own pages are listed, but cannot be read.
         let mut read = |at, buffer: &mut [u8]| memory.read_at(buffer, at).unwrap_or(0);
-        let (bytes, here) = in_parts(start, end, forms, &mut read);
+        let (bytes, here) = scan_range(start, end, forms, &mut read);
         searched += bytes;
         found |= here;
     }
-    assert!(searched > PART as u64, "only {searched} bytes of process {pid} could be read");
+    assert!(searched > READ_SIZE as u64, "only {searched} bytes of process {pid} could be read");
     found
 }
 
 /// Whether one of `forms` is in a file below `dir`. The scan is retried if a file vanishes during it.
 pub(crate) fn in_files(dir: &Path, forms: &[Vec<u8>]) -> bool {
-    let mut looks = (0..100).map(|_| look(dir, forms));
+    let mut looks = (0..100).map(|_| scan_dir(dir, forms));
     looks.find_map(Result::ok).expect("in a hundred looks files vanished each time")
 }
 
-fn look(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
+fn scan_dir(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
     let mut found = false;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         found |= match entry.file_type()? {
-            kind if kind.is_dir() => look(&entry.path(), forms)?,
+            kind if kind.is_dir() => scan_dir(&entry.path(), forms)?,
             kind if kind.is_file() => {
                 let file = File::open(entry.path())?;
                 let length = file.metadata()?.len();
                 let mut read = |at, buffer: &mut [u8]| file.read_at(buffer, at).expect("it is readable");
-                in_parts(0, length, forms, &mut read).1
+                scan_range(0, length, forms, &mut read).1
             }
             // Sockets and symlinks have no content.
             _ => false,
@@ -66,12 +66,12 @@ fn look(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
 
 /// Searches from `start` to `end`, and returns the bytes read and whether anything matched. Reads overlap, so that a
 /// match across a boundary is found.
-fn in_parts(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64, &mut [u8]) -> usize) -> (u64, bool) {
+fn scan_range(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64, &mut [u8]) -> usize) -> (u64, bool) {
     let longest = forms.iter().map(Vec::len).max().unwrap_or(0);
-    let mut buffer = vec![0; longest + PART];
+    let mut buffer = vec![0; longest + READ_SIZE];
     let (mut at, mut kept, mut searched, mut found) = (start, 0, 0, false);
     while at < end {
-        let room = usize::try_from(end - at).map_or(PART, |left| left.min(PART));
+        let room = usize::try_from(end - at).map_or(READ_SIZE, |left| left.min(READ_SIZE));
         let got = read(at, &mut buffer[kept..kept + room]);
         if got == 0 {
             break;

@@ -1,7 +1,7 @@
 //! Fetches a cluster's token secrets. Only storage servers get them, so the test registers as one.
 
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -13,7 +13,7 @@ use pflex_proto::{
     token::KEY_SIZE,
 };
 
-use super::{Cluster, io::PATIENCE};
+use super::{Cluster, io::TIMEOUT};
 
 /// A storage server without devices, registered only to fetch the secrets.
 pub(crate) struct Spy {
@@ -41,7 +41,7 @@ impl Spy {
             let request = request.clone();
             async move { DiscoveryClient::new(connection).register(request).await }
         };
-        let reply = runtime.block_on(client.read(Patience::within(PATIENCE), call)).expect("it registers");
+        let reply = runtime.block_on(client.read(CallTimeouts::within(TIMEOUT), call)).expect("it registers");
         let cluster = ClusterId::from_slice(&reply.cluster_id).expect("16 bytes");
         Self { runtime, client, id: reply.id, process, cluster }
     }
@@ -53,7 +53,7 @@ impl Spy {
             async move { TokensClient::new(connection).keys(request).await }
         };
         let reply =
-            self.runtime.block_on(self.client.read(Patience::within(PATIENCE), call)).expect("it is registered");
+            self.runtime.block_on(self.client.read(CallTimeouts::within(TIMEOUT), call)).expect("it is registered");
         let secret = |key: SecretKey| (key.key_id, key.secret.try_into().expect("32 bytes"));
         reply.keys.into_iter().map(secret).collect()
     }

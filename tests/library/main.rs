@@ -28,7 +28,7 @@ const DEPTH: u64 = 32;
 
 #[test]
 fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_server() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
     let (program, config) = (Program::compile(&cluster), write_config(&cluster));
     program.expect_failure("io", &config, "-13", "pflex sdc add app");
     cluster.expect(0, "sdc add app");
@@ -47,7 +47,7 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
     };
 
     let mut app = program.start("io", &config);
-    app.at("snapshot", || {
+    app.at_step("snapshot", || {
         wait_for_stamps(200);
         cluster.expect(0, "snapshot create db@idle");
         cluster.expect(0, "volume map db@idle app --wait");
@@ -56,13 +56,13 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
         cluster.expect(0, &format!("volume export db@idle {}", cluster.dir().join("export").display()));
         program.expect_failure("io", &config, "-16", "another SDC runs");
     });
-    app.at("freeze a server", || cluster.signal("sds1", Signal::STOP));
-    app.at("kill it", || {
+    app.at_step("freeze a server", || cluster.signal("sds1", Signal::STOP));
+    app.at_step("kill it", || {
         cluster.kill("sds1");
         wait_for_stamps(300);
         cluster.up(0);
     });
-    app.at("unmap the snapshot", || {
+    app.at_step("unmap the snapshot", || {
         cluster.expect(0, "volume unmap db@idle app");
         eventually("the client hears of it", || {
             (!cluster.expect(0, "sdc stats app").contains("db@idle")).then_some(())
@@ -92,7 +92,7 @@ fn an_application_needs_the_key_of_an_encrypted_volume_and_is_fenced_by_its_succ
     fs::write(&config, &text).unwrap();
     fs::write(&successor, text.replace("/app\"", "/successor\"")).unwrap();
     let mut app = program.start("encrypted", &config);
-    app.at("take over", || program.start("read twice", &successor).expect_success());
+    app.at_step("take over", || program.start("read twice", &successor).expect_success());
     app.expect_success();
     program.start("read", &successor).expect_success();
 }
@@ -140,7 +140,7 @@ struct Running(Child);
 
 impl Running {
     /// Does `action` when the application pauses for this step.
-    fn at(&mut self, step: &str, action: impl FnOnce()) {
+    fn at_step(&mut self, step: &str, action: impl FnOnce()) {
         let mut line = String::new();
         BufReader::new(self.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line.trim(), step);

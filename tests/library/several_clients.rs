@@ -4,15 +4,15 @@ use std::{fs, path::PathBuf};
 
 use pflex::{Client, Request};
 use pflex_common::{
-    net::{Endpoint, TlsContext, fetch_page, identity::DataPlane},
-    tls::{AUTHORITY, SERVER_CERTIFICATE, SERVER_KEY},
+    net::{Endpoint, TlsContext, fetch_page, identity::DataPlaneMode},
+    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY},
 };
 use pflex_proto::ids::ByteOffset;
 use pflex_sdc::block::Durability;
 
 use crate::kit::{
     Cluster,
-    io::{PATIENCE, block, disk, expect_block},
+    io::{TIMEOUT, block, disk, expect_block},
 };
 
 /// Starts a client whose certificate is its own CA. Returns it with its TLS directory.
@@ -22,11 +22,11 @@ fn start_client(cluster: &Cluster) -> (Client, PathBuf) {
     let (config, dir) = (crate::write_config(cluster), cluster.dir().join("app-tls"));
     let pair = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     fs::create_dir(&dir).unwrap();
-    fs::write(dir.join(AUTHORITY), pair.cert.pem()).unwrap();
+    fs::write(dir.join(CA_CERTIFICATE), pair.cert.pem()).unwrap();
     fs::write(dir.join(SERVER_CERTIFICATE), pair.cert.pem()).unwrap();
     fs::write(dir.join(SERVER_KEY), pair.signing_key.serialize_pem()).unwrap();
     fs::write(&config, format!("tls_certificates = {dir:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
-    (Client::start(&config).unwrap().wait(Some(PATIENCE)).unwrap(), dir)
+    (Client::start(&config).unwrap().wait(Some(TIMEOUT)).unwrap(), dir)
 }
 
 fn management_port(cluster: &Cluster) -> Endpoint {
@@ -51,7 +51,7 @@ fn two_clients_in_one_process_use_their_own_cluster_and_certificate() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for (own, (_, dir)) in clients.iter().enumerate() {
         // Without loopback trust, local connections use TLS too.
-        let tls = TlsContext::new(DataPlane::Auto, false);
+        let tls = TlsContext::new(DataPlaneMode::Auto, false);
         tls.trust_ca(dir).unwrap();
         runtime.block_on(fetch_page(&ports[own], "/health", &tls)).unwrap();
         let rejected = runtime.block_on(fetch_page(&ports[1 - own], "/health", &tls)).unwrap_err();

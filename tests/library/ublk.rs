@@ -15,7 +15,7 @@ use pflex_ublk::{Descriptor, KernelQueue, Tag, request, serve};
 
 use crate::kit::{
     Cluster,
-    io::{MIB, PATIENCE, block, disk, expect_block},
+    io::{MIB, TIMEOUT, block, disk, expect_block},
 };
 
 type Committed = (Tag, (i32, Vec<u8>));
@@ -79,7 +79,7 @@ fn requests_of_a_block_device_reach_the_volume_and_each_is_committed() {
         let descriptors = chunks.iter().map(|chunk| Descriptor { op_flags, sectors: 8, start_sector: chunk * 2048 });
         issue.send(descriptors.zip((first..).map(block)).collect()).unwrap();
         ring.write_all(&[1]).unwrap();
-        let by_tag: BTreeMap<_, _> = chunks.iter().map(|_| committed.recv_timeout(PATIENCE).unwrap()).collect();
+        let by_tag: BTreeMap<_, _> = chunks.iter().map(|_| committed.recv_timeout(TIMEOUT).unwrap()).collect();
         by_tag.into_values().unzip::<_, _, Vec<_>, Vec<_>>()
     };
     assert_eq!(run(request::WRITE, &[0, 1, 2, 3], 10).0, [4096; 4]);

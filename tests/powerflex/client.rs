@@ -24,7 +24,7 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// Sizes are multiples of 8 GiB here, so the devices, which are sparse files, are larger than in other tests.
     pub(crate) fn start(counts: &str) -> Self {
-        let cluster = Cluster::start_of(&format!("{counts} --device-size 16GiB"));
+        let cluster = Cluster::start_with(&format!("{counts} --device-size 16GiB"));
         start_console(&cluster);
         let pem = eventually("the console has a certificate", || {
             std::fs::read(cluster.dir().join("mgmt1/data/https/server-cert.pem")).ok()
@@ -93,7 +93,7 @@ impl Gateway {
         self.send(&self.operator, &format!("/api/{path}"), Some(&body.to_string()))
     }
 
-    pub(crate) fn act(&self, kind: &str, id: &str, action: &str, body: Value) -> (u16, Value) {
+    pub(crate) fn post_action(&self, kind: &str, id: &str, action: &str, body: Value) -> (u16, Value) {
         self.post(&format!("instances/{kind}::{id}/action/{action}"), body)
     }
 

@@ -86,8 +86,13 @@ fn changing_one_property_of_a_mapping_keeps_the_others() {
     is("ReadWrite", 600, 6);
 
     let (volume, sdc) = (&gateway.ids("Volume")[0], &gateway.ids("Sdc")[0]);
-    ok(gateway.act("Volume", volume, "setVolumeMappingAccessMode", json!({"sdcId": sdc, "accessMode": "ReadOnly"})));
-    ok(gateway.act("Volume", volume, "setMappedSdcLimits", json!({"sdcId": sdc, "iopsLimit": "700"})));
+    ok(gateway.post_action(
+        "Volume",
+        volume,
+        "setVolumeMappingAccessMode",
+        json!({"sdcId": sdc, "accessMode": "ReadOnly"}),
+    ));
+    ok(gateway.post_action("Volume", volume, "setMappedSdcLimits", json!({"sdcId": sdc, "iopsLimit": "700"})));
     is("ReadOnly", 700, 6);
     cluster.expect(0, "volume map demo sdc1 --iops 0");
     is("ReadOnly", 0, 6);

@@ -11,7 +11,7 @@ mod schedules;
 use std::thread;
 
 use client::{Gateway, PASSWORD, basic, ok, refused, start_console, text};
-use kit::io::{MIB, PATIENCE, block, disk, eventually, expect_block, number};
+use kit::io::{MIB, TIMEOUT, block, disk, eventually, expect_block, number};
 use pflex_jepsen::nbd::NbdClient;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -77,7 +77,7 @@ fn bad_input_is_named(api: &Gateway) {
     refused(get("instances/Volume::f7000000000000ff"), 79, "Could not find the volume");
     refused(get("types/Volume/instances/getByName::id:1"), 79, "Could not find the volume");
     refused(get("instances/Volume::xyz"), 0, "must be a hexadecimal number");
-    refused(api.act("Volume", &api.ids("StoragePool")[0], "removeVolume", json!({})), 1, "id of a StoragePool");
+    refused(api.post_action("Volume", &api.ids("StoragePool")[0], "removeVolume", json!({})), 1, "id of a StoragePool");
     assert_eq!([get("").0, get("types/Nothing/instances").0, get("%ff").0], [404; 3]);
     assert_eq!([api.get("types/Sdt/instances"), api.get("V1/Deployment")], [json!([]), json!([])]);
     refused(api.post("types/Host/instances", json!({})), 1, "does not support");
@@ -91,7 +91,7 @@ fn bad_input_is_named(api: &Gateway) {
     }
     let unnamed = text(&ok(api.new_volume("", json!(1)))["id"]);
     assert_eq!(api.object("Volume", &unnamed)["name"], format!("volume-{unnamed}"));
-    ok(api.act("Volume", &unnamed, "removeVolume", json!({ "removeMode": "ONLY_ME" })));
+    ok(api.post_action("Volume", &unnamed, "removeVolume", json!({ "removeMode": "ONLY_ME" })));
 }
 
 fn capacity_is_exact(api: &Gateway) {
@@ -128,7 +128,7 @@ fn mappings_keep_their_conditions(api: &Gateway) {
     assert_eq!(api.get("types/Client/instances/getByIp::127.0.0.1/"), clients[0]);
     let native = api.cluster.json("volume show b64.-a_b.. -o json");
     assert_eq!(native["size_bytes"], 16_u64 << 30);
-    let act = |action: &str, body: Value| api.act("Volume", &id, action, body);
+    let act = |action: &str, body: Value| api.post_action("Volume", &id, action, body);
     refused(act("setVolumeSize", json!({ "sizeInGB": 8 })), 1, "shrink");
 
     let map = |at: usize| act("addMappedSdc", json!({ "sdcId": clients[at] }));
@@ -165,7 +165,7 @@ fn settings_are_kept_or_refused(api: &Gateway) {
     refused(api.post("types/StoragePool/instances", new_pool("default", 10)), 1, "across all domains");
     refused(api.post("types/StoragePool/instances", new_pool("fast", 200)), 1, "spare");
     let pool = api.create("StoragePool", new_pool("fast", 25));
-    let act = |action: &str, body: Value| api.act("StoragePool", &pool, action, body);
+    let act = |action: &str, body: Value| api.post_action("StoragePool", &pool, action, body);
     ok(act("setMediaType", json!({ "mediaType": "SSD" })));
     ok(act("setRebuildEnabled", json!({ "rebuildEnabled": "False" })));
     ok(act("setStoragePoolName", json!({ "name": "flash" })));
@@ -183,7 +183,7 @@ fn settings_are_kept_or_refused(api: &Gateway) {
     let sds = json!({ "name": "new", "protectionDomainId": domain, "faultSetId": set, "sdsIpList": [{ "SdsIp": ip }] });
     let sds = api.create("Sds", sds);
     assert_eq!(api.get(&format!("instances/FaultSet::{set}/relationships/Sds"))[0]["ipList"], json!([ip]));
-    ok(api.act("Sds", &sds, "removeSds", json!({})));
+    ok(api.post_action("Sds", &sds, "removeSds", json!({})));
 
     let mut device = api.get("types/Device/instances")[0].take();
     (device["name"], device["deviceCurrentPathname"]) = (json!("d0"), json!("/dev/none"));
@@ -193,7 +193,7 @@ fn settings_are_kept_or_refused(api: &Gateway) {
     assert_eq!(api.object("Device", &api.create("Device", device))["name"], "d0");
 
     let approval = json!({ "sdcGuid": api.get("types/Sdc/instances")[1]["sdcGuid"], "name": "host2" });
-    let approved = ok(api.act("System", &api.ids("System")[0], "approveSdc", approval));
+    let approved = ok(api.post_action("System", &api.ids("System")[0], "approveSdc", approval));
     assert_eq!(api.object("Sdc", &text(&approved["id"]))["name"], "host2");
 }
 
@@ -215,12 +215,12 @@ fn snapshots_are_volumes_with_the_data_of_their_moment() {
     let child = snapshot(&frozen, "child", "ReadWrite");
     let shown = api.object("Volume", &child);
     assert_eq!(json!([shown["volumeType"], shown["ancestorVolumeId"]]), json!(["Snapshot", frozen]));
-    ok(api.act("Volume", &child, "addMappedSdc", sdc.clone()));
-    let mut export = eventually("it is exported", || NbdClient::open(api.cluster.at(8005), "child", PATIENCE).ok());
+    ok(api.post_action("Volume", &child, "addMappedSdc", sdc.clone()));
+    let mut export = eventually("it is exported", || NbdClient::open(api.cluster.at(8005), "child", TIMEOUT).ok());
     expect_block(&mut export, 0, 1);
     export.write(0, &block(3), true).unwrap();
     for (source, stamp) in [(&child, 3), (&frozen, 1)] {
-        ok(api.act("Volume", demo, "overwriteVolumeContent", json!({ "srcVolumeId": source })));
+        ok(api.post_action("Volume", demo, "overwriteVolumeContent", json!({ "srcVolumeId": source })));
         expect_block(&mut disk(&api.cluster), 0, stamp);
     }
     assert_eq!(api.ids("Volume").len(), 3, "a restore leaves nothing behind");
@@ -232,20 +232,20 @@ fn snapshots_are_volumes_with_the_data_of_their_moment() {
 
     let parent = snapshot(demo, "parent", "");
     let orphan = snapshot(&parent, "orphan", "");
-    ok(api.act("Volume", &parent, "removeVolume", json!({})));
+    ok(api.post_action("Volume", &parent, "removeVolume", json!({})));
     assert!(api.object("Volume", &orphan)["ancestorVolumeId"].is_null());
-    ok(api.act("Volume", &orphan, "removeVolume", json!({})));
+    ok(api.post_action("Volume", &orphan, "removeVolume", json!({})));
 
     api.cluster.expect(0, "snapshot create demo@native");
     let native = text(&api.get("types/Volume/instances/getByName::demo@native"));
-    ok(api.act("Volume", &frozen, "setVolumeSize", json!({ "sizeInGB": 8 })));
+    ok(api.post_action("Volume", &frozen, "setVolumeSize", json!({ "sizeInGB": 8 })));
     assert_eq!(api.object("Volume", &frozen)["accessModeLimit"], "ReadOnly");
-    let remove = |id: &str, mode| api.act("Volume", id, "removeVolume", json!({ "removeMode": mode }));
+    let remove = |id: &str, mode| api.post_action("Volume", id, "removeVolume", json!({ "removeMode": mode }));
     refused(remove(demo, "DESCENDANTS_ONLY"), 1, "nothing was removed");
-    ok(api.act("Volume", &child, "removeMappedSdc", sdc));
+    ok(api.post_action("Volume", &child, "removeMappedSdc", sdc));
     ok(remove(&frozen, "INCLUDING_DESCENDANTS"));
     assert_eq!(api.ids("Volume"), [demo.as_str(), &native]);
-    ok(api.act("Volume", &native, "setSnapshotSecurity", json!({ "retentionPeriodInMin": "60" })));
+    ok(api.post_action("Volume", &native, "setSnapshotSecurity", json!({ "retentionPeriodInMin": "60" })));
     refused(remove(&native, "ONLY_ME"), 1, "protected");
 }
 
@@ -253,7 +253,7 @@ fn snapshots_are_volumes_with_the_data_of_their_moment() {
 fn an_unmapping_is_not_done_while_a_server_is_cut_off() {
     let api = Gateway::start("--mdm 3 --sds 2 --sdc 1");
     let (demo, sdc) = (&api.ids("Volume")[0], json!({ "sdcId": api.ids("Sdc")[0] }));
-    let unmap = || api.act("Volume", demo, "removeMappedSdc", sdc.clone());
+    let unmap = || api.post_action("Volume", demo, "removeMappedSdc", sdc.clone());
     let members = || ok(api.post("instances/System/queryMdmCluster", json!({})));
     let next = members()["slaves"][0]["id"].take();
     ok(api.post("instances/System/action/changeMdmOwnership", json!({ "id": next })));

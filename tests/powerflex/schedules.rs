@@ -31,7 +31,7 @@ fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
     done("schedules/assign", json!({"schedule": "s", "volume": "demo"}));
     done("schedules/change", json!({"schedule": "s", "on": "sun"}));
     let change = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [24, 7]});
-    ok(api.act("SnapshotPolicy", &api.ids("SnapshotPolicy")[0], "modifySnapshotPolicy", change));
+    ok(api.post_action("SnapshotPolicy", &api.ids("SnapshotPolicy")[0], "modifySnapshotPolicy", change));
     let row = &api.send_to_console(&token, "schedules", None)[0];
     let shown = ["every_minutes", "keep", "at", "on", "time_zone", "volumes", "state"].map(|key| &row[key]);
     assert_eq!(json!(shown), json!([60, "24,7", "02:30", "sun", "Asia/Tokyo", "demo", "ok"]));

@@ -60,10 +60,10 @@ impl Chain {
             let is_change = had_data || !is_trim;
             part.is_whole_chunk = !self.had_snapshots || part.is_whole_chunk && !is_change;
         }
-        self.tidy();
+        self.prune();
     }
 
-    pub(crate) fn take(&mut self, name: String) {
+    pub(crate) fn take_snapshot(&mut self, name: String) {
         self.snapshots.push(name);
         self.layers.push(BTreeMap::new());
         self.had_snapshots = true;
@@ -79,12 +79,12 @@ impl Chain {
             };
             self.layers[snapshot].entry(chunk).and_modify(merge).or_insert_with(|| lower.clone());
         }
-        self.tidy();
+        self.prune();
         self.snapshots.remove(snapshot)
     }
 
     /// Drops zeros that hide nothing, and empty parts.
-    fn tidy(&mut self) {
+    fn prune(&mut self) {
         let mut below: BTreeSet<u64> = BTreeSet::new();
         for layer in &mut self.layers {
             layer.values_mut().for_each(|part| part.zeros.retain(|block| below.contains(block)));

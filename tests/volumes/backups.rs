@@ -42,7 +42,7 @@ fn content(cluster: &Cluster, name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_difference_has_what_was_written_trimmed_and_cut_off() {
+fn a_diff_covers_writes_trims_and_shrinks() {
     let cluster = with_history();
     let extent = |offset: u64| json!({"offset_bytes": offset, "length_bytes": BLOCK});
     assert_eq!(cluster.json("snapshot diff v@a v@b -o json"), json!([extent(BLOCK), extent(MIB)]));

@@ -13,8 +13,8 @@ use crate::{
     allocation::{BLOCKS_PER_CHUNK, Chain},
     attach,
     kit::{
-        ByHand, Cluster,
-        io::{BLOCK, MIB, PATIENCE, eventually, number, until},
+        Cluster, Daemon,
+        io::{BLOCK, MIB, TIMEOUT, eventually, number, wait_for_json},
     },
     random::used,
     refused,
@@ -33,7 +33,7 @@ fn capacity_figures_agree_with_the_model() {
     let seed = pflex_proto::testing::seed_from_env().unwrap_or(SEED);
     let mut random = StdRng::seed_from_u64(seed);
     let (cluster, mut rack) = start(&mut random);
-    let chains = POOLS.map(|pool| random_life(&cluster, pool, &mut random));
+    let chains = POOLS.map(|pool| run_random_operations(&cluster, pool, &mut random));
     figures_agree(&cluster, &chains, false);
 
     // A planted bug: the model has a block that the cluster never got.
@@ -42,10 +42,10 @@ fn capacity_figures_agree_with_the_model() {
     assert!(differences(&cluster, &wrong, false).iter().any(|difference| difference.starts_with("pool a: USED")));
 
     drop(rack.swap_remove(random.random_range(0..2)));
-    until(&cluster, "status", |status| status["health"] != "ok");
+    wait_for_json(&cluster, "status", |status| status["health"] != "ok");
     figures_agree(&cluster, &chains, false);
     cluster.expect(0, "settings set rebuild.delay_ms=1000");
-    until(&cluster, "pool list", |pools| rows(pools).all(|pool| pool["pgs_degraded"] == 0));
+    wait_for_json(&cluster, "pool list", |pools| rows(pools).all(|pool| pool["pgs_degraded"] == 0));
     figures_agree(&cluster, &chains, true);
 
     // The third replica stays on the devices for a minute, but does not count as used.
@@ -54,7 +54,7 @@ fn capacity_figures_agree_with_the_model() {
     figures_agree(&cluster, &chains, true);
     assert!(used(&cluster.json("device stats -o json")) > 2 * used(&cluster.json("pool list -o json")));
 
-    left_can_be_written(&cluster, seed);
+    check_writable_estimate(&cluster, seed);
     refused(&cluster, 4, "volume move a --pool b", "and pool b has 0 B left");
     refused(&cluster, 4, "pool set-copies b 3 --dry-run", "with 3 copies its capacity would be");
     refused(&cluster, 4, "pool set-copies b 3", "with 3 copies its capacity would be");
@@ -62,7 +62,7 @@ fn capacity_figures_agree_with_the_model() {
 }
 
 /// Starts two servers without a fault set and two that share one. Returns the latter two with the cluster.
-fn start(random: &mut StdRng) -> (Cluster, Vec<ByHand>) {
+fn start(random: &mut StdRng) -> (Cluster, Vec<Daemon>) {
     let cluster = Cluster::start();
     let client = cluster.dir().join("sdc1/config.toml");
     fs::write(&client, format!("full_wait_s = 2\n{}", fs::read_to_string(&client).unwrap())).unwrap();
@@ -84,9 +84,9 @@ fn start(random: &mut StdRng) -> (Cluster, Vec<ByHand>) {
         if n <= 2 {
             cluster.signal(&name, rustix::process::Signal::HUP);
         } else {
-            rack.push(cluster.by_hand(&name));
+            rack.push(cluster.start_daemon(&name));
         }
-        until(&cluster, &format!("device list --sds {name}"), |devices| {
+        wait_for_json(&cluster, &format!("device list --sds {name}"), |devices| {
             rows(devices).filter(|device| device["pool"] != "default" && device["in_service"] == true).count()
                 == POOLS.len()
         });
@@ -107,7 +107,7 @@ fn new_server(cluster: &Cluster, n: u16) -> String {
     )
 }
 
-fn random_life(cluster: &Cluster, name: &str, random: &mut StdRng) -> Chain {
+fn run_random_operations(cluster: &Cluster, name: &str, random: &mut StdRng) -> Chain {
     cluster.expect(0, &format!("volume create {name} --size 64MiB --pool {name}"));
     let (mut disk, mut chain) = (attach(cluster, name), Chain::new());
     for step in 0..40 {
@@ -126,13 +126,13 @@ fn random_life(cluster: &Cluster, name: &str, random: &mut StdRng) -> Chain {
                 let snapshot = chain.delete(random.random_range(0..chain.snapshots.len()));
                 cluster.expect(0, &format!("snapshot delete {snapshot} --yes"));
                 // A trim of an unmerged chunk may leave it in another shape than a trim after the merge.
-                until(cluster, &format!("volume show {name}"), |row| {
+                wait_for_json(cluster, &format!("volume show {name}"), |row| {
                     row["space_counted"] == true && row["chunks_to_merge"] == 0
                 });
             }
             _ => {
                 cluster.expect(0, &format!("snapshot create {name}@s{step} --timeout 2m"));
-                chain.take(format!("{name}@s{step}"));
+                chain.take_snapshot(format!("{name}@s{step}"));
             }
         }
     }
@@ -140,7 +140,7 @@ fn random_life(cluster: &Cluster, name: &str, random: &mut StdRng) -> Chain {
 }
 
 fn figures_agree(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) {
-    let deadline = std::time::Instant::now() + PATIENCE / 2;
+    let deadline = std::time::Instant::now() + TIMEOUT / 2;
     eventually("the figures agree", || {
         let differences = differences(cluster, chains, is_rebuilt);
         assert!(std::time::Instant::now() < deadline, "{differences:#?}");
@@ -176,7 +176,7 @@ fn differences(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) -> Vec<
 }
 
 /// Fills pool `b`, whose placement depends on the seed alone.
-fn left_can_be_written(cluster: &Cluster, seed: u64) {
+fn check_writable_estimate(cluster: &Cluster, seed: u64) {
     let pool = cluster.json("pool show b -o json");
     let (left, capacity) = (number(&pool, "writable_bytes") / MIB, number(&pool, "capacity_bytes") / MIB);
     assert!(left + number(&pool, "used_bytes") / MIB <= capacity + CHUNKS, "{pool}");
@@ -189,8 +189,8 @@ fn left_can_be_written(cluster: &Cluster, seed: u64) {
     // On devices this small the hash alone can miss by more than 5 %: other seeds may be three standard deviations off.
     let tolerance = if seed == SEED { left / 20 } else { (left / 20).max(3 * (2 * left).isqrt()) };
     assert!(stored.abs_diff(left) <= tolerance);
-    until(cluster, "pool show b", |pool| pool["writable_bytes"] == 0 && pool["full_percent"] == 100);
-    until(cluster, "volume show filler", |volume| volume["allocated_bytes"] == stored * MIB);
+    wait_for_json(cluster, "pool show b", |pool| pool["writable_bytes"] == 0 && pool["full_percent"] == 100);
+    wait_for_json(cluster, "volume show filler", |volume| volume["allocated_bytes"] == stored * MIB);
 }
 
 fn rows(list: &Value) -> impl Iterator<Item = &Value> {

@@ -8,7 +8,8 @@ use crate::{
     kit::{
         Cluster,
         io::{
-            BLOCK, MIB, PATIENCE, block, disk, disk_of, eventually, expect_block, expect_kept, keep, under_io, until,
+            BLOCK, MIB, TIMEOUT, block, disk, disk_of, eventually, expect_block, expect_static_data, under_io,
+            wait_for_json, write_static_data,
         },
     },
     refused,
@@ -106,7 +107,7 @@ fn test_write_volume() {
     disk.write(TAIL, &block(3), false).unwrap();
     disk.write(MIB, &block(4), false).unwrap();
     expect_block(&mut disk, TAIL, 3);
-    until(&cluster, "volume show v", |row| row["written_bytes"] == 3 * BLOCK && row["snapshot_bytes"] == 0);
+    wait_for_json(&cluster, "volume show v", |row| row["written_bytes"] == 3 * BLOCK && row["snapshot_bytes"] == 0);
 }
 
 #[test]
@@ -127,7 +128,7 @@ fn test_create_snapshot() {
     refused(&cluster, 4, "snapshot create v@a", "already");
     assert_eq!(cluster.json("snapshot create v@a demo@a --if-not-exists -o json"), group);
     disk.write(0, &block(3), false).unwrap();
-    assert!(NbdClient::open(cluster.at(8005), "v@a", PATIENCE).is_err(), "it has mappings of its own");
+    assert!(NbdClient::open(cluster.at(8005), "v@a", TIMEOUT).is_err(), "it has mappings of its own");
     let mut snapshot = attach(&cluster, "v@a");
     assert!(snapshot.write(0, &block(4), false).is_err());
     expect_block(&mut snapshot, 0, 1);
@@ -142,12 +143,12 @@ fn test_delete_snapshot() {
         cluster.expect(0, &format!("snapshot create {snapshot}"));
         disk.write(0, &block(stamp), false).unwrap();
     }
-    until(&cluster, "volume show v", |row| row["snapshot_bytes"] == 2 * BLOCK);
+    wait_for_json(&cluster, "volume show v", |row| row["snapshot_bytes"] == 2 * BLOCK);
     refused(&cluster, 4, "snapshot delete v@b v@a --yes", "protected");
     refused(&cluster, 4, "volume delete v@a --yes", "protected");
     refused(&cluster, 2, "snapshot delete v --yes", "not a snapshot");
     cluster.expect(0, "snapshot delete v@b --yes");
-    until(&cluster, "volume show v", |row| row["snapshot_bytes"] == BLOCK && row["chunks_to_merge"] == 0);
+    wait_for_json(&cluster, "volume show v", |row| row["snapshot_bytes"] == BLOCK && row["chunks_to_merge"] == 0);
     expect_block(&mut attach(&cluster, "v@a"), 0, 1);
     expect_block(&mut disk, 0, 4);
 }
@@ -170,7 +171,7 @@ async fn pages_of_snapshots_miss_none_when_one_is_deleted_in_between() {
 
 #[test]
 fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_tick() {
-    let cluster = Cluster::start_of("--mdm 3 --sds 1 --sdc 1");
+    let cluster = Cluster::start_with("--mdm 3 --sds 1 --sdc 1");
     cluster.expect(0, "volume create v --size 8MiB");
     attach(&cluster, "v").write(TAIL, &block(2), false).unwrap();
     let count = |events: &serde_json::Value, kind: &str| {
@@ -182,13 +183,15 @@ fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_ti
     // Without the server, the tick's snapshot barrier stays open.
     cluster.kill("sds1");
     cluster.expect(0, "schedule set often --every 1m");
-    until(&cluster, "event list", |events| count(events, "schedule.tick") > 0);
+    wait_for_json(&cluster, "event list", |events| count(events, "schedule.tick") > 0);
     cluster.kill(&format!("mdm{}", cluster.json("cluster status -o json")["leader"]));
-    let _server = cluster.by_hand("sds1");
-    until(&cluster, "snapshot list", |rows| rows[1]["scheduled"] == true && rows[0]["group"] == rows[1]["group"]);
+    let _server = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "snapshot list", |rows| {
+        rows[1]["scheduled"] == true && rows[0]["group"] == rows[1]["group"]
+    });
     cluster.expect(0, "schedule delete often --yes");
     // A tick that ran twice, or was dropped with its leader, would have no outcome.
-    until(&cluster, "event list --limit 1000", |events| {
+    wait_for_json(&cluster, "event list --limit 1000", |events| {
         count(events, "schedule.tick") == count(events, "snapshot.create") + count(events, "snapshot.fail")
     });
     let names = cluster.expect(0, "snapshot list v -o name");
@@ -197,23 +200,25 @@ fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_ti
 
 #[test]
 fn the_copies_of_a_pool_change_under_io() {
-    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
-    keep(&mut disk(&cluster), 32);
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
+    write_static_data(&mut disk(&cluster), 32);
     cluster.expect(0, "snapshot create demo@a");
     refused(&cluster, 2, "pool set-copies default 1", "--yes");
     under_io(&cluster, || {
         for copies in [1, 2, 3] {
             // A rebalance may follow a change, and the next one waits for it.
-            until(&cluster, &format!("pool set-copies default {copies} --yes --wait"), |row| row["copies"] == copies);
+            wait_for_json(&cluster, &format!("pool set-copies default {copies} --yes --wait"), |row| {
+                row["copies"] == copies
+            });
             let has_them = |row: &serde_json::Value| row["in_sync"].as_array().unwrap().len() == copies;
-            until(&cluster, "pg list", |rows| rows.as_array().unwrap().iter().all(has_them));
+            wait_for_json(&cluster, "pg list", |rows| rows.as_array().unwrap().iter().all(has_them));
         }
     });
     let mut snapshot = attach(&cluster, "demo@a");
     // Only a third replica survives this.
     cluster.kill("sds1");
     cluster.kill("sds2");
-    expect_kept(&mut disk(&cluster), 32);
-    expect_kept(&mut snapshot, 32);
+    expect_static_data(&mut disk(&cluster), 32);
+    expect_static_data(&mut snapshot, 32);
     expect_block(&mut snapshot, 7_919 * BLOCK, 0);
 }

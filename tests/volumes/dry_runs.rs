@@ -11,7 +11,7 @@ use crate::{
 
 /// Runs a command with `--dry-run`, and then with the flags in `real`. Both must exit with `status`.
 #[track_caller]
-fn both(cluster: &Cluster, status: i32, words: &str, real: &str) {
+fn run_dry_then_real(cluster: &Cluster, status: i32, words: &str, real: &str) {
     // Other objects need no check: the real command would fail if the dry run had removed them.
     let objects =
         || (cluster.expect(0, "snapshot list -o name"), cluster.json("volume show v -o json")["size_bytes"].take());
@@ -72,13 +72,13 @@ fn a_dry_run_ends_as_the_real_command_does() {
         (0, "sdc remove idle"),
         (0, "key delete script"),
     ] {
-        both(&cluster, status, words, "--yes");
+        run_dry_then_real(&cluster, status, words, "--yes");
     }
-    both(&cluster, 4, "cluster end-recovery", "");
+    run_dry_then_real(&cluster, 4, "cluster end-recovery", "");
     // This address belongs to the only MDM, which is not MDM 2.
-    both(&cluster, 4, &format!("cluster add-node 2 {}", cluster.at(8001)), "");
-    both(&cluster, 3, &format!("cluster replace-node 7 2 {}", cluster.at(8001)), "");
-    both(&cluster, 0, "pool rebalance default", "");
+    run_dry_then_real(&cluster, 4, &format!("cluster add-node 2 {}", cluster.at(8001)), "");
+    run_dry_then_real(&cluster, 3, &format!("cluster replace-node 7 2 {}", cluster.at(8001)), "");
+    run_dry_then_real(&cluster, 0, "pool rebalance default", "");
 
     // Even without a leader, an existing store blocks a restore.
     let backup = cluster.dir().join("backup").display().to_string();
@@ -86,6 +86,6 @@ fn a_dry_run_ends_as_the_real_command_does() {
     cluster.kill("mdm1");
     cluster.wait_until_dead("mdm1");
     for source in [backup.as_str(), "--from-servers"] {
-        both(&cluster, 4, &format!("cluster restore {source} --config {config}"), "--yes");
+        run_dry_then_real(&cluster, 4, &format!("cluster restore {source} --config {config}"), "--yes");
     }
 }

@@ -53,7 +53,7 @@ fn the_console_reads_the_same_units_and_its_key_as_an_editor_saved_it() {
     let text = format!("mdm = ['{mdm}']\nlisten = '{listen}'\ndata_dir = {dir:?}\nkey_file = {key_file:?}\n");
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(config, text + "idle_timeout_s = '1h30m'\n").unwrap();
-    let _console = cluster.by_hand("mgmt1");
+    let _console = cluster.start_daemon("mgmt1");
 
     let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).build().new_agent();
     eventually("the console", || agent.get(format!("http://{listen}/login")).call().ok());

@@ -7,8 +7,8 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use crate::{
     kit::{
-        ByHand, Cluster,
-        io::{disk, eventually, expect_block, until},
+        Cluster, Daemon,
+        io::{disk, eventually, expect_block, wait_for_json},
     },
     model::Model,
     random::{differences, map_new, perform, start, used},
@@ -16,19 +16,19 @@ use crate::{
 
 const SERVERS: [&str; 3] = ["sds1", "sds2", "sds3"];
 
-struct Life {
+struct Scenario {
     random: StdRng,
     model: Model,
     mapped: BTreeSet<String>,
     steps: u64,
     /// The daemons that the test has started itself. They are killed before the cluster's directory is removed.
-    mdm: Option<ByHand>,
-    servers: Vec<ByHand>,
+    mdm: Option<Daemon>,
+    servers: Vec<Daemon>,
     cluster: Cluster,
 }
 
-impl Life {
-    fn go_on(&mut self, steps: u64) {
+impl Scenario {
+    fn run_steps(&mut self, steps: u64) {
         for _ in 0..steps {
             self.steps += 1;
             let step = self.model.choose(&mut self.random, self.steps);
@@ -53,7 +53,7 @@ impl Life {
         // A dying MDM may still say that it has a leader.
         let restore = format!("cluster restore {source} --config {config} --yes");
         eventually(&restore, || self.cluster.run(&restore, &[]).status.success().then_some(()));
-        self.mdm = Some(self.cluster.by_hand("mdm1"));
+        self.mdm = Some(self.cluster.start_daemon("mdm1"));
         let is_ended = || self.cluster.run("cluster end-recovery", &[]).status.success();
         eventually("the recovery ends", || is_ended().then_some(()));
         assert_eq!(differences(&self.cluster, &self.model), [""; 0], "restored with {source}");
@@ -66,28 +66,29 @@ impl Life {
 fn every_volume_survives_the_loss_of_all_mdms_with_an_old_backup_and_with_none() {
     let random = StdRng::seed_from_u64(pflex_proto::testing::seed_from_env().unwrap_or(std::process::id().into()));
     let (cluster, model) = start();
-    let mut life = Life { random, model, mapped: BTreeSet::new(), steps: 0, mdm: None, servers: Vec::new(), cluster };
+    let mut life =
+        Scenario { random, model, mapped: BTreeSet::new(), steps: 0, mdm: None, servers: Vec::new(), cluster };
     map_new(&life.cluster, &life.model, &mut life.mapped);
-    life.go_on(8);
+    life.run_steps(8);
     let backup = life.cluster.dir().join("backup").display().to_string();
     life.cluster.expect(0, &format!("cluster backup {backup}"));
 
-    life.go_on(20);
+    life.run_steps(20);
     life.lose_mdms();
     life.restore(&backup);
 
     // The servers die with the MDMs this time, so only what they had stored counts.
-    life.go_on(20);
+    life.run_steps(20);
     life.lose_mdms();
     for server in SERVERS {
         life.cluster.kill(server);
         life.cluster.wait_until_dead(server);
     }
-    life.servers = SERVERS.map(|server| life.cluster.by_hand(server)).into();
+    life.servers = SERVERS.map(|server| life.cluster.start_daemon(server)).into();
     life.restore("--from-servers");
 
     // The backup is two restores old by now.
-    life.go_on(10);
+    life.run_steps(10);
     life.lose_mdms();
     life.restore(&backup);
 
@@ -95,5 +96,5 @@ fn every_volume_survives_the_loss_of_all_mdms_with_an_old_backup_and_with_none()
         life.cluster.expect(0, &format!("volume unmap {name} sdc1 --yes --wait"));
         life.cluster.expect(0, &format!("volume delete {name} --yes"));
     }
-    until(&life.cluster, "device stats", |devices| used(devices) == 0);
+    wait_for_json(&life.cluster, "device stats", |devices| used(devices) == 0);
 }

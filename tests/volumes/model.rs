@@ -12,7 +12,7 @@ use crate::kit::io::BLOCK;
 /// The maximum size of a volume: three chunks.
 pub(crate) const MAX_BLOCKS: u64 = 768;
 /// The number of volumes and snapshots at which snapshots and clones stop.
-const CROWD: usize = 9;
+const MAX_VOLUMES: usize = 9;
 pub(crate) const POOLS: [&str; 2] = ["default", "other"];
 
 #[derive(Clone, Debug, Default)]
@@ -107,7 +107,7 @@ impl Model {
     /// Chooses a step that is valid in the current state. `number` must be unique.
     pub(crate) fn choose(&self, random: &mut StdRng, number: u64) -> Step {
         let writable = || self.0.iter().filter(|(_, volume)| !volume.read_only).map(|(name, _)| name.clone());
-        let (has_room, name) = (self.0.len() < CROWD, format!("n{number}"));
+        let (has_room, name) = (self.0.len() < MAX_VOLUMES, format!("n{number}"));
         loop {
             let (volume, any) = (writable().choose(random).unwrap(), self.0.keys().choose(random).unwrap().clone());
             let is_its =
@@ -130,7 +130,7 @@ impl Model {
                     blocks: random.random_range(1..=MAX_BLOCKS),
                     discard: random.random_bool(0.7),
                 },
-                34..42 if self.0.len() < CROWD + 2 => {
+                34..42 if self.0.len() < MAX_VOLUMES + 2 => {
                     let Some(snapshot) = snapshot else { continue };
                     Step::Restore { volume, snapshot, safety: name }
                 }

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::{
     kit::{
         Cluster,
-        io::{BLOCK, MIB, PATIENCE, block, eventually, number, until},
+        io::{BLOCK, MIB, TIMEOUT, block, eventually, number, wait_for_json},
     },
     model::{MAX_BLOCKS, Model, POOLS, Step, Volume, blocks_held},
 };
@@ -28,7 +28,7 @@ fn variable(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn random_lives_with_crashes_agree_with_the_model() {
+fn random_operations_with_crashes_agree_with_the_model() {
     let mut random = StdRng::seed_from_u64(pflex_proto::testing::seed_from_env().unwrap_or(std::process::id().into()));
     let (cluster, mut model) = start();
     let first_trees = ["v", "w"].map(|name| tree_of(&cluster, name));
@@ -55,7 +55,7 @@ fn random_lives_with_crashes_agree_with_the_model() {
         cluster.expect(0, &format!("volume unmap {name} sdc1 --yes --wait"));
         cluster.expect(0, &format!("volume delete {name} --yes"));
     }
-    until(&cluster, "device stats", |devices| used(devices) == 0);
+    wait_for_json(&cluster, "device stats", |devices| used(devices) == 0);
 }
 
 pub(crate) fn map_new(cluster: &Cluster, model: &Model, mapped: &mut BTreeSet<String>) {
@@ -80,7 +80,7 @@ pub(crate) fn perform(cluster: &Cluster, model: &mut Model, step: &Step, crash: 
 
 /// Two pools, with a volume in each.
 pub(crate) fn start() -> (Cluster, Model) {
-    let (cluster, mut model) = (Cluster::start_of("--mdm 3 --sds 3 --sdc 1 --devices 2"), Model::default());
+    let (cluster, mut model) = (Cluster::start_with("--mdm 3 --sds 3 --sdc 1 --devices 2"), Model::default());
     cluster.expect(0, "settings set readmission.most_ms=1000");
     cluster.expect(0, "pool create other --domain default --pgs 8");
     for server in ["sds1", "sds2"] {
@@ -119,7 +119,7 @@ fn with_crash(cluster: &Cluster, random: &mut StdRng, command: impl FnOnce() -> 
 /// Opens a volume once the client exports it with the expected size.
 fn open(cluster: &Cluster, name: &str, volume: &Volume) -> NbdClient {
     eventually(name, || {
-        NbdClient::open(cluster.at(8005), name, PATIENCE).ok().filter(|disk| disk.size() == volume.blocks * BLOCK)
+        NbdClient::open(cluster.at(8005), name, TIMEOUT).ok().filter(|disk| disk.size() == volume.blocks * BLOCK)
     })
 }
 
@@ -158,7 +158,7 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
     let mut trees: BTreeMap<u64, Vec<&String>> = BTreeMap::new();
     for (name, volume) in &model.0 {
         let written = volume.stamps.len() as u64 * BLOCK;
-        until(cluster, &format!("volume show {name}"), |row| row["written_bytes"] == written);
+        wait_for_json(cluster, &format!("volume show {name}"), |row| row["written_bytes"] == written);
         trees.entry(tree_of(cluster, name)).or_default().push(name);
     }
     // USED counts the primaries. A resync may pack the blocks of a chunk that the other replica keeps whole.
@@ -170,12 +170,12 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
         let rewritten_layers = if first_trees.contains(&tree) { 0 } else { 2 * (names.len() as u64 - 1) };
         let expected = bytes..=bytes + rewritten_layers * (MAX_BLOCKS * BLOCK / MIB) * BLOCK;
         println!("{names:?} hold {expected:?} bytes");
-        until(cluster, &format!("volume show {}", names[0]), |row| {
+        wait_for_json(cluster, &format!("volume show {}", names[0]), |row| {
             row["space_counted"] == true && row["chunks_to_merge"] == 0 && expected.contains(&number(row, "tree_bytes"))
         });
         in_trees += bytes;
     }
-    until(cluster, "pool list", |pools| {
+    wait_for_json(cluster, "pool list", |pools| {
         let on_devices = used(&cluster.json("device stats -o json"));
         let lists = ["volume", "snapshot"].map(|noun| cluster.json(&format!("{noun} list -o json")));
         let volumes = lists.iter().flat_map(|list| list.as_array().unwrap());

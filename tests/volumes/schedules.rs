@@ -13,7 +13,7 @@ use crate::{
     attach,
     kit::{
         Cluster,
-        io::{block, expect_block, until},
+        io::{block, expect_block, wait_for_json},
         stderr,
     },
     refused,
@@ -55,7 +55,7 @@ fn faketime() -> Option<PathBuf> {
 fn stopped_with_schedule(cluster: &Cluster, words: &str) {
     cluster.expect(0, &format!("schedule create s {words}"));
     cluster.expect(0, "schedule assign s demo");
-    until(cluster, "event list", |events| has(events, "kind", "schedule.progress"));
+    wait_for_json(cluster, "event list", |events| has(events, "kind", "schedule.progress"));
     cluster.kill("mdm1");
     cluster.wait_until_dead("mdm1");
 }
@@ -65,13 +65,15 @@ fn has(rows: &Value, key: &str, value: &str) -> bool {
 }
 
 fn wait_for_snapshots(cluster: &Cluster, names: &[&str]) {
-    until(cluster, "snapshot list demo", |rows| rows.as_array().unwrap().iter().map(|row| &row["name"]).eq(names));
+    wait_for_json(cluster, "snapshot list demo", |rows| {
+        rows.as_array().unwrap().iter().map(|row| &row["name"]).eq(names)
+    });
 }
 
 #[test]
 fn outages_are_caught_up_and_a_lower_retention_names_what_it_deletes() {
     let Some(faketime) = faketime() else { return };
-    let cluster = Cluster::start_of(SMALL);
+    let cluster = Cluster::start_with(SMALL);
     stopped_with_schedule(&cluster, "--every 1h --keep 2,5");
     let mut names = Vec::new();
     for (hours, name) in [(3, "demo@s.180"), (4, "demo@s.240"), (5, "demo@s.300")] {
@@ -97,30 +99,30 @@ fn outages_are_caught_up_and_a_lower_retention_names_what_it_deletes() {
     let _mdm = LateMdm::start(&cluster, &faketime, 6);
     wait_for_snapshots(&cluster, &["demo@release", "demo@s.360"]);
     assert!(!cluster.expect(0, "label list -o json").contains("pflex."));
-    until(&cluster, "cluster upgrade-check --to 0.3.0", |_| true);
+    wait_for_json(&cluster, "cluster upgrade-check --to 0.3.0", |_| true);
 }
 
 #[test]
 fn a_schedule_that_cannot_run_degrades_the_cluster_until_it_has_caught_up() {
     let Some(faketime) = faketime() else { return };
-    let cluster = Cluster::start_of(SMALL);
+    let cluster = Cluster::start_with(SMALL);
     (0..126).for_each(|n| drop(cluster.expect(0, &format!("snapshot create demo@n{n}"))));
     stopped_with_schedule(&cluster, "--at 02:30 --timezone Europe/Berlin --keep 3");
     let _mdm = LateMdm::start(&cluster, &faketime, 25);
-    until(&cluster, "event list --severity warning", |events| has(events, "kind", "schedule.fail"));
+    wait_for_json(&cluster, "event list --severity warning", |events| has(events, "kind", "schedule.fail"));
     let status = cluster.json("status -o json");
     assert!(status["health"] == "degraded" && has(&status["reasons"], "object", "schedule s"), "{status}");
     for view in ["status", "why volume demo", "why schedule s", "schedule show s", "event list --severity warning"] {
         assert!(cluster.expect(0, view).contains("the limit of 126 snapshots"), "{view}");
     }
     cluster.expect(0, "snapshot delete demo@n0 --yes");
-    until(&cluster, "snapshot list demo", |rows| rows[125]["scheduled"] == true);
-    until(&cluster, "status", |status| !has(&status["reasons"], "object", "schedule s"));
+    wait_for_json(&cluster, "snapshot list demo", |rows| rows[125]["scheduled"] == true);
+    wait_for_json(&cluster, "status", |status| !has(&status["reasons"], "object", "schedule s"));
 }
 
 #[test]
 fn a_calendar_is_checked_shown_and_kept_by_other_changes() {
-    let cluster = Cluster::start_of(SMALL);
+    let cluster = Cluster::start_with(SMALL);
     let create = "schedule create s --keep 4 --at 2:30 --on Sat-Sun";
     refused(&cluster, 2, &format!("{create} --timezone Mars/Olympus"), "Mars/Olympus");
     refused(&cluster, 2, &format!("{create} --every 7m"), "divides a day");
@@ -140,7 +142,7 @@ fn a_calendar_is_checked_shown_and_kept_by_other_changes() {
 
 #[test]
 fn a_deleted_volume_returns_under_its_name_from_its_protected_snapshot() {
-    let cluster = Cluster::start_of(SMALL);
+    let cluster = Cluster::start_with(SMALL);
     cluster.expect(0, "volume create db --size 8MiB");
     let mut disk = attach(&cluster, "db");
     disk.write(0, &block(1), false).unwrap();

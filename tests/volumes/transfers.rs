@@ -13,7 +13,7 @@ use crate::{
     attach,
     kit::{
         Cluster,
-        io::{BLOCK, MIB, block, eventually, expect_block, until},
+        io::{BLOCK, MIB, block, eventually, expect_block, wait_for_json},
     },
     refused,
 };
@@ -195,7 +195,7 @@ fn a_new_leader_removes_the_mapping_of_a_killed_export_and_no_other() {
     cluster.kill("mdm1");
     cluster.up(0);
     cluster.expect(0, "settings set health.stale_ms=10000");
-    until(&cluster, "label list volume", |labels| *labels == json!([]));
+    wait_for_json(&cluster, "label list volume", |labels| *labels == json!([]));
     let mapped = ["demo@before", "demo@during", "demo@killed"].map(|name| is_mapped(&cluster, name));
     assert_eq!(mapped, [true, true, false]);
 }

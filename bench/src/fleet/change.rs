@@ -18,20 +18,20 @@ use pflex_proto::pb::{
 use serde_json::{Value, json};
 
 use super::{
-    PATIENCE,
-    streams::{Counts, Did, Streams},
+    RETRY_POLICY,
+    streams::{Counts, CountsSnapshot, Streams},
 };
 
 /// Polling interval, and so the resolution of the measured times.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for the fleet to reconnect.
-const LONGEST: Duration = Duration::from_secs(60);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for false failure detections: a new leader's grace period is 3 s, and reports follow within a second.
-const JUDGED: Duration = Duration::from_secs(8);
+const FAILURE_DETECTION_WAIT: Duration = Duration::from_secs(8);
 
 /// How the leader is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum How {
+pub(super) enum LeaderChange {
     /// The leader transfers its leadership.
     Transfer,
     /// The calling script kills the leader when it reads the prompt on stderr.
@@ -39,39 +39,44 @@ pub(super) enum How {
 }
 
 /// Triggers a leader change, waits until the fleet has reconnected, and returns the measurements.
-pub(super) async fn observe(how: How, client: &MdmClient, counts: &Counts, streams: &Streams) -> anyhow::Result<Value> {
-    let before = counts.since(&Did::default());
+pub(super) async fn observe(
+    how: LeaderChange,
+    client: &MdmClient,
+    counts: &Counts,
+    streams: &Streams,
+) -> anyhow::Result<Value> {
+    let before = counts.since(&CountsSnapshot::default());
     let revision = status(client).await?.revision;
     let term = streams.term();
     streams.forget_breaks();
     let asked = Instant::now();
     match how {
-        How::Transfer => transfer(client).await?,
-        How::Kill => eprintln!("kill the leader"),
+        LeaderChange::Transfer => transfer(client).await?,
+        LeaderChange::Kill => eprintln!("kill the leader"),
     }
     let (mut heard, mut watched) = (asked, asked);
     loop {
         let now = Instant::now();
-        let (unheard, unwatched) = (streams.unheard_after(term), streams.unwatched());
+        let (unheard, unwatched) = (streams.count_without_heartbeat_after(term), streams.count_without_watch());
         heard = if unheard > 0 { now } else { heard };
         watched = if unwatched > 0 { now } else { watched };
         if unheard == 0 && unwatched == 0 {
             break;
         }
         anyhow::ensure!(
-            now.duration_since(asked) < LONGEST,
-            "after {LONGEST:?}, {unheard} servers have no heartbeat stream and {unwatched} map watches are \
+            now.duration_since(asked) < RECONNECT_TIMEOUT,
+            "after {RECONNECT_TIMEOUT:?}, {unheard} servers have no heartbeat stream and {unwatched} map watches are \
                  missing"
         );
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let begin = match how {
-        How::Transfer => asked,
-        How::Kill => streams.first_break().unwrap_or(asked),
+        LeaderChange::Transfer => asked,
+        LeaderChange::Kill => streams.first_break().unwrap_or(asked),
     };
     let ms = |at: Instant| at.saturating_duration_since(begin).as_millis();
     let tries = counts.failures.load(Ordering::Relaxed) - before.failures;
-    tokio::time::sleep(JUDGED).await;
+    tokio::time::sleep(FAILURE_DETECTION_WAIT).await;
     let after = status(client).await?;
     let did = counts.since(&before);
     let events = events_after(client, revision).await?;
@@ -80,7 +85,7 @@ pub(super) async fn observe(how: How, client: &MdmClient, counts: &Counts, strea
         "beats_back_ms": ms(heard), "maps_back_ms": ms(watched), "tries_in_vain": tries,
         "commands": after.revision - revision, "renewals": did.renewals,
         "full_maps": did.full_maps, "map_updates": did.updates, "map_messages": did.messages,
-        "events": events, "servers_not_alive": not_alive(client).await?,
+        "events": events, "servers_not_alive": count_down_servers(client).await?,
         "terms": [term, after.term],
     }))
 }
@@ -89,12 +94,12 @@ async fn transfer(client: &MdmClient) -> anyhow::Result<()> {
     let call = |connection| async move {
         ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: 0 }).await
     };
-    client.read(PATIENCE, call).await.context("transfer the leadership").map(drop)
+    client.read(RETRY_POLICY, call).await.context("transfer the leadership").map(drop)
 }
 
 async fn status(client: &MdmClient) -> anyhow::Result<ClusterStatus> {
     let call = |connection| async move { ClusterClient::new(connection).status(ClusterStatusRequest::default()).await };
-    client.read(PATIENCE, call).await.context("status")
+    client.read(RETRY_POLICY, call).await.context("status")
 }
 
 /// Counts the audit events after `revision`, by kind.
@@ -104,17 +109,17 @@ async fn events_after(client: &MdmClient, revision: u64) -> anyhow::Result<BTree
         InsightClient::new(connection).events(request).await
     };
     let mut kinds = BTreeMap::new();
-    for event in client.read(PATIENCE, call).await.context("events")?.events {
+    for event in client.read(RETRY_POLICY, call).await.context("events")?.events {
         *kinds.entry(event.kind).or_default() += 1;
     }
     Ok(kinds)
 }
 
-async fn not_alive(client: &MdmClient) -> anyhow::Result<usize> {
+async fn count_down_servers(client: &MdmClient) -> anyhow::Result<usize> {
     let call = |connection| async move {
         MapClient::new(connection).max_decoding_message_size(1 << 30).watch(WatchRequest::default()).await
     };
-    let mut stream = client.read(PATIENCE, call).await.context("the map")?;
+    let mut stream = client.read(RETRY_POLICY, call).await.context("the map")?;
     let reply = stream.message().await?.context("the map watch sent no full map")?;
     let Some(Event::Full(map)) = reply.event else { anyhow::bail!("the map watch did not begin with a full map") };
     Ok(map.sds.iter().filter(|sds| !sds.alive).count())

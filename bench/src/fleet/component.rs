@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context as _;
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{
@@ -25,20 +25,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
 use super::{
-    PATIENCE, SPREAD,
+    RETRY_POLICY, SPREAD,
     streams::{Counts, Streams},
 };
 
 /// Bytes of each simulated device: enough for any number of volumes.
 const DEVICE_BYTES: u64 = 1 << 50;
-const BEAT: Duration = Duration::from_secs(1);
-const REPORT: Duration = Duration::from_secs(10);
-const RENEWAL: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Timeouts for creating and registering a component. They are long because a small machine is busy with all the other
 /// components, and retries would only add load.
-const ARRIVAL: Patience = Patience { deadline: Duration::from_secs(600), attempt: Duration::from_secs(20) };
+const REGISTRATION_POLICY: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(600), attempt: Duration::from_secs(20) };
 /// MDM members send something every second; one that is silent for this long is stuck.
-const SILENCE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const STEPS: u32 = 128;
 
 /// One simulated process.
@@ -58,7 +59,7 @@ pub(super) struct Component {
 
 impl Component {
     /// Creates and registers the component, and maps a volume if it is a client.
-    pub(super) async fn arrive(
+    pub(super) async fn register(
         kind: ComponentKind,
         n: u32,
         at: Vec<Endpoint>,
@@ -68,7 +69,7 @@ impl Component {
         let name = format!("bench-{noun}-{n}");
         let client = MdmClient::new(name.clone(), at, &TlsContext::plaintext());
         let process = Uuid::new_v4().as_bytes().to_vec();
-        let (c, p) = (client.clone(), ARRIVAL);
+        let (c, p) = (client.clone(), REGISTRATION_POLICY);
         if kind == ComponentKind::Sds {
             c.write(p, |connection, request| {
                 let name = name.clone();
@@ -123,38 +124,38 @@ impl Component {
 
     /// Runs the component forever. Servers send heartbeats at once, or they would be declared down. The other requests
     /// start, staggered, once the whole fleet has registered, because the benchmark measures the steady state.
-    pub(super) async fn live(&self, counts: &Counts, streams: &Streams, mut whole: watch::Receiver<bool>) {
+    pub(super) async fn run(&self, counts: &Counts, streams: &Streams, mut whole: watch::Receiver<bool>) {
         let later = async {
             if whole.wait_for(|whole| *whole).await.is_ok() {
                 tokio::time::sleep(SPREAD.mul_f64(f64::from(self.n % STEPS) / f64::from(STEPS))).await;
                 tokio::join!(self.report(counts), self.renew(counts), self.watch(counts, streams));
             }
         };
-        tokio::join!(self.beat(counts, streams), later);
+        tokio::join!(self.send_heartbeats(counts, streams), later);
     }
 
-    async fn beat(&self, counts: &Counts, streams: &Streams) {
+    async fn send_heartbeats(&self, counts: &Counts, streams: &Streams) {
         if self.kind != ComponentKind::Sds {
             return;
         }
-        let mut pause = Pause::default();
+        let mut pause = Backoff::default();
         loop {
             let (endpoint, connection) = self.client.leader_guess();
-            if let Err(error) = self.beat_at(connection, counts, streams, &mut pause).await {
-                counts.failed(&self.name, "beats", &error.message());
-                streams.broke();
-                self.client.not_here(&endpoint, &error);
+            if let Err(error) = self.stream_heartbeats(connection, counts, streams, &mut pause).await {
+                counts.record_failure(&self.name, "beats", &error.message());
+                streams.record_break();
+                self.client.report_not_leader(&endpoint, &error);
             }
-            pause.take().await;
+            pause.wait().await;
         }
     }
 
-    async fn beat_at(
+    async fn stream_heartbeats(
         &self,
         connection: pflex_common::mdm::Connection,
         counts: &Counts,
         streams: &Streams,
-        pause: &mut Pause,
+        pause: &mut Backoff,
     ) -> Result<(), tonic::Status> {
         let (sender, receiver) = mpsc::channel(1);
         let beat = Beat {
@@ -169,10 +170,10 @@ impl Component {
         let mut client = LivenessClient::new(connection);
         let opening = client.beats(ReceiverStream::new(receiver)).timed();
         let mut replies = opening.await.map_err(silent)??.into_inner();
-        let mut tick = paced(BEAT);
+        let mut tick = paced(HEARTBEAT_INTERVAL);
         while let Some(reply) = replies.message().timed().await.map_err(silent)?? {
-            counts.beats.fetch_add(1, Ordering::Relaxed);
-            streams.beats_with(self.n, reply.term);
+            counts.heartbeats.fetch_add(1, Ordering::Relaxed);
+            streams.record_heartbeat(self.n, reply.term);
             pause.reset();
             tick.tick().await;
             let beat = Beat { applied_revision: reply.revision, log_time_ms: reply.log_time_ms, ..beat.clone() };
@@ -182,7 +183,7 @@ impl Component {
     }
 
     async fn report(&self, counts: &Counts) {
-        let mut tick = paced(REPORT);
+        let mut tick = paced(REPORT_INTERVAL);
         loop {
             tick.tick().await;
             let metrics = ["reads", "writes", "read_bytes", "written_bytes", "uptime_ms"];
@@ -198,9 +199,9 @@ impl Component {
                 let report = report.clone();
                 async move { LivenessClient::new(connection).report(report).await }
             };
-            match self.client.read(PATIENCE, call).await {
+            match self.client.read(RETRY_POLICY, call).await {
                 Ok(_) => drop(counts.reports.fetch_add(1, Ordering::Relaxed)),
-                Err(error) => counts.failed(&self.name, "a report", &error),
+                Err(error) => counts.record_failure(&self.name, "a report", &error),
             }
         }
     }
@@ -209,7 +210,7 @@ impl Component {
         if self.kind != ComponentKind::Sdc {
             return;
         }
-        let mut tick = paced(RENEWAL);
+        let mut tick = paced(RENEWAL_INTERVAL);
         loop {
             tick.tick().await;
             let call = |connection, request| {
@@ -223,23 +224,23 @@ impl Component {
                 };
                 async move { TokensClient::new(connection).issue(issue).await }
             };
-            match self.client.write(PATIENCE, call).await {
+            match self.client.write(RETRY_POLICY, call).await {
                 Ok(reply) if reply.tokens.len() == 1 => drop(counts.renewals.fetch_add(1, Ordering::Relaxed)),
-                Ok(_) => counts.failed(&self.name, "a renewal", &"no token was issued"),
-                Err(error) => counts.failed(&self.name, "a renewal", &error),
+                Ok(_) => counts.record_failure(&self.name, "a renewal", &"no token was issued"),
+                Err(error) => counts.record_failure(&self.name, "a renewal", &error),
             }
         }
     }
 
     /// Watches the cluster map, keeping only its revision.
     async fn watch(&self, counts: &Counts, streams: &Streams) {
-        let (mut from_revision, mut pause) = (0, Pause::default());
+        let (mut from_revision, mut pause) = (0, Backoff::default());
         loop {
             if let Err(error) = self.watch_one(&mut from_revision, counts, streams, &mut pause).await {
-                counts.failed(&self.name, "the watch", &error.message());
-                streams.watches(self.kind, self.n, false);
+                counts.record_failure(&self.name, "the watch", &error.message());
+                streams.set_watching(self.kind, self.n, false);
             }
-            pause.take().await;
+            pause.wait().await;
         }
     }
 
@@ -248,7 +249,7 @@ impl Component {
         from_revision: &mut u64,
         counts: &Counts,
         streams: &Streams,
-        pause: &mut Pause,
+        pause: &mut Backoff,
     ) -> Result<(), tonic::Status> {
         let (_, connection) = self.client.any_member();
         let mut client = MapClient::new(connection).max_decoding_message_size(1 << 30);
@@ -266,7 +267,7 @@ impl Component {
                 counts.messages.fetch_add(1, Ordering::Relaxed);
                 counts.updates.fetch_add(reply.updates.len() as u64, Ordering::Relaxed);
             }
-            streams.watches(self.kind, self.n, true);
+            streams.set_watching(self.kind, self.n, true);
             pause.reset();
         }
         Err(tonic::Status::unavailable("the stream ended"))
@@ -276,29 +277,29 @@ impl Component {
 /// Applies the timeout that real servers and clients use.
 trait Timed: Future + Sized {
     fn timed(self) -> tokio::time::Timeout<Self> {
-        tokio::time::timeout(SILENCE, self)
+        tokio::time::timeout(IDLE_TIMEOUT, self)
     }
 }
 
 impl<F: Future> Timed for F {}
 
 /// Exponential backoff with jitter, so that thousands of components that lost the same member do not reconnect at once.
-struct Pause(Duration);
+struct Backoff(Duration);
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_millis(300);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(300);
 
-impl Default for Pause {
+impl Default for Backoff {
     fn default() -> Self {
-        Self(FIRST_PAUSE)
+        Self(MIN_BACKOFF)
     }
 }
 
-impl Pause {
-    async fn take(&mut self) {
+impl Backoff {
+    async fn wait(&mut self) {
         let jittered = self.0.mul_f64(rand::rng().random_range(0.5..1.5));
         tokio::time::sleep(jittered).await;
-        self.0 = (self.0 * 2).min(LONGEST_PAUSE);
+        self.0 = (self.0 * 2).min(MAX_BACKOFF);
     }
 
     fn reset(&mut self) {
@@ -317,7 +318,7 @@ fn paced(period: Duration) -> tokio::time::Interval {
 async fn map_volume(client: &MdmClient, sdc: &str) -> anyhow::Result<u64> {
     let volume = format!("{sdc}-volume");
     client
-        .write(ARRIVAL, |connection, request| {
+        .write(REGISTRATION_POLICY, |connection, request| {
             let create = CreateVolumeRequest {
                 request: Some(request),
                 name: volume.clone(),
@@ -330,7 +331,7 @@ async fn map_volume(client: &MdmClient, sdc: &str) -> anyhow::Result<u64> {
         .await
         .context("create its volume")?;
     let mapped = client
-        .write(ARRIVAL, |connection, request| {
+        .write(REGISTRATION_POLICY, |connection, request| {
             let map = MapVolumeRequest {
                 request: Some(request),
                 volume: volume.clone(),

@@ -18,7 +18,7 @@ use std::{
 
 use anyhow::Context as _;
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext, listen},
 };
 use pflex_proto::pb::ComponentKind;
@@ -29,21 +29,21 @@ use tokio::{
 };
 
 use self::{
-    change::How,
+    change::LeaderChange,
     component::Component,
-    streams::{Counts, Did, Streams},
+    streams::{Counts, CountsSnapshot, Streams},
 };
 
-const PATIENCE: Patience = Patience::within(Duration::from_secs(60));
+const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
 /// Number of components that register concurrently.
-const AT_ONCE: usize = 64;
+const CONCURRENT_REGISTRATIONS: usize = 64;
 /// Component starts are spread over this time to avoid load peaks: each watch begins with a full map, and this one
 /// process has to receive them all.
 const SPREAD: Duration = Duration::from_secs(60);
 /// Extra wait before measuring, after every component has the map.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Timeout for all streams to come up; beyond it the MDMs are considered broken.
-const LONGEST_SETTLE: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct FleetArgs {
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let started = Instant::now();
     let mut fleet = JoinSet::new();
     let mut arriving = JoinSet::new();
-    let turn = Arc::new(Semaphore::new(AT_ONCE));
+    let turn = Arc::new(Semaphore::new(CONCURRENT_REGISTRATIONS));
     let (all_there, whole) = watch::channel(false);
     // The control port that all servers share: it accepts the leader's probes and sends nothing.
     let listener = listen("control", &Endpoint::new("127.0.0.1", 0)).await?;
@@ -84,13 +84,13 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
             let (at, turn, control) = (at.clone(), turn.clone(), control.clone());
             arriving.spawn(async move {
                 let _turn = turn.acquire().await?;
-                Component::arrive(kind, n, at, control).await.with_context(|| format!("{kind:?} {n}"))
+                Component::register(kind, n, at, control).await.with_context(|| format!("{kind:?} {n}"))
             });
         }
         while let Some(component) = arriving.join_next().await {
             let component = component.context("a registration task failed")??;
             let (counts, streams, whole) = (counts.clone(), streams.clone(), whole.clone());
-            fleet.spawn(async move { component.live(&counts, &streams, whole).await });
+            fleet.spawn(async move { component.run(&counts, &streams, whole).await });
         }
     }
     let arrival = started.elapsed();
@@ -98,13 +98,13 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     all_there.send_replace(true);
     settle(&streams).await?;
     let (begin, used_before, term) = (Instant::now(), processor_times(&args.pids)?, streams.term());
-    let before = counts.since(&Did::default());
+    let before = counts.since(&CountsSnapshot::default());
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
     let (did, used, wall) = (counts.since(&before), processor_times(&args.pids)?, begin.elapsed());
     let cores: Vec<f64> = used.iter().zip(&used_before).map(|(now, then)| (now - then) / wall.as_secs_f64()).collect();
     let same_leader = streams.term() == term;
     let client = MdmClient::new("bench-fleet", at, &TlsContext::plaintext());
-    let hows = (0..args.transfers).map(|_| How::Transfer).chain((0..args.kills).map(|_| How::Kill));
+    let hows = (0..args.transfers).map(|_| LeaderChange::Transfer).chain((0..args.kills).map(|_| LeaderChange::Kill));
     let mut changes = Vec::new();
     for how in hows {
         changes.push(change::observe(how, &client, &counts, &streams).await?);
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     Ok(json!({
         "sds": args.sds, "sdc": args.sdc,
         "arrival_ms": arrival.as_millis(), "same_leader": same_leader,
-        "beats": did.beats, "reports": did.reports, "renewals": did.renewals,
+        "beats": did.heartbeats, "reports": did.reports, "renewals": did.renewals,
         "map_updates": did.updates, "map_messages": did.messages, "failures": did.failures,
         "cores": cores.iter().map(|cores| json!((cores * 1000.0).round() / 1000.0)).collect::<Vec<Value>>(),
         "changes": changes,
@@ -125,12 +125,12 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
 async fn settle(streams: &Streams) -> anyhow::Result<()> {
     tokio::time::sleep(SPREAD).await;
     let begun = Instant::now();
-    while streams.unwatched() > 0 || streams.unheard_after(0) > 0 {
+    while streams.count_without_watch() > 0 || streams.count_without_heartbeat_after(0) > 0 {
         anyhow::ensure!(
-            begun.elapsed() < LONGEST_SETTLE,
+            begun.elapsed() < SETTLE_TIMEOUT,
             "{} servers have no heartbeat stream and {} map watches are missing",
-            streams.unheard_after(0),
-            streams.unwatched()
+            streams.count_without_heartbeat_after(0),
+            streams.count_without_watch()
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -12,11 +12,11 @@ use std::{
 use pflex_proto::pb::ComponentKind;
 
 /// Number of failures that are printed; later ones are only counted.
-const SAID: u64 = 8;
+const MAX_PRINTED_FAILURES: u64 = 8;
 
 #[derive(Default)]
 pub(super) struct Counts {
-    pub(super) beats: AtomicU64,
+    pub(super) heartbeats: AtomicU64,
     pub(super) reports: AtomicU64,
     pub(super) renewals: AtomicU64,
     pub(super) full_maps: AtomicU64,
@@ -28,8 +28,8 @@ pub(super) struct Counts {
 
 /// A snapshot of `Counts`, or the difference between two.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Did {
-    pub(super) beats: u64,
+pub(super) struct CountsSnapshot {
+    pub(super) heartbeats: u64,
     pub(super) reports: u64,
     pub(super) renewals: u64,
     pub(super) full_maps: u64,
@@ -40,16 +40,16 @@ pub(super) struct Did {
 
 impl Counts {
     /// Counts a failure, and prints it if it is among the first few.
-    pub(super) fn failed(&self, who: &str, doing: &str, why: &dyn fmt::Display) {
-        if self.failures.fetch_add(1, Ordering::Relaxed) < SAID {
+    pub(super) fn record_failure(&self, who: &str, doing: &str, why: &dyn fmt::Display) {
+        if self.failures.fetch_add(1, Ordering::Relaxed) < MAX_PRINTED_FAILURES {
             eprintln!("{who}: {doing}: {why}");
         }
     }
 
-    pub(super) fn since(&self, before: &Did) -> Did {
+    pub(super) fn since(&self, before: &CountsSnapshot) -> CountsSnapshot {
         let of = |count: &AtomicU64, before: u64| count.load(Ordering::Relaxed) - before;
-        Did {
-            beats: of(&self.beats, before.beats),
+        CountsSnapshot {
+            heartbeats: of(&self.heartbeats, before.heartbeats),
             reports: of(&self.reports, before.reports),
             renewals: of(&self.renewals, before.renewals),
             full_maps: of(&self.full_maps, before.full_maps),
@@ -81,15 +81,15 @@ impl Streams {
         }
     }
 
-    pub(super) fn beats_with(&self, n: u32, term: u64) {
+    pub(super) fn record_heartbeat(&self, n: u32, term: u64) {
         self.terms[n as usize].store(term, Ordering::Relaxed);
     }
 
-    pub(super) fn broke(&self) {
+    pub(super) fn record_break(&self) {
         self.first_break.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(Instant::now);
     }
 
-    pub(super) fn watches(&self, kind: ComponentKind, n: u32, stands: bool) {
+    pub(super) fn set_watching(&self, kind: ComponentKind, n: u32, stands: bool) {
         let flags = if kind == ComponentKind::Sds { &self.servers } else { &self.clients };
         flags[n as usize].store(stands, Ordering::Relaxed);
     }
@@ -100,12 +100,12 @@ impl Streams {
     }
 
     /// Returns the number of servers that no leader of a term after `term` has answered yet.
-    pub(super) fn unheard_after(&self, term: u64) -> usize {
+    pub(super) fn count_without_heartbeat_after(&self, term: u64) -> usize {
         self.terms.iter().filter(|heard| heard.load(Ordering::Relaxed) <= term).count()
     }
 
     /// Returns the number of servers and clients without a live map watch.
-    pub(super) fn unwatched(&self) -> usize {
+    pub(super) fn count_without_watch(&self) -> usize {
         self.servers.iter().chain(&self.clients).filter(|stands| !stands.load(Ordering::Relaxed)).count()
     }
 

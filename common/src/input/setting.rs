@@ -23,7 +23,7 @@ pub fn parse_setting(key: &str, text: &str) -> Result<SettingValue, String> {
     }
     let not_whole = || format!("{text:?} is not a whole number");
     // `parse_duration` would take 1.5 for seconds, whatever the unit of the key.
-    let unit = Unit::of(key).filter(|_| text.contains(char::is_alphabetic)).ok_or_else(not_whole)?;
+    let unit = Unit::for_key(key).filter(|_| text.contains(char::is_alphabetic)).ok_or_else(not_whole)?;
     let amount = (unit.parse)(text)?;
     let value = u64::try_from(amount.div_ceil(unit.factor)).map_err(|_| format!("{text} is too large"))?;
     let is_exact = amount.is_multiple_of(unit.factor);
@@ -34,7 +34,7 @@ pub fn parse_setting(key: &str, text: &str) -> Result<SettingValue, String> {
 /// The number that a string in a configuration file stands for. None if the key has no unit, or the string is not a whole
 /// number of that unit; the caller then reports a value of the wrong type.
 pub fn config_value(key: &str, text: &str) -> Option<i64> {
-    Unit::of(key)?;
+    Unit::for_key(key)?;
     // A quoted "60" is refused for a time, as for any other number. Sizes have always been allowed in quotes.
     if !key.ends_with("_bytes") && !text.contains(char::is_alphabetic) {
         return None;
@@ -50,7 +50,7 @@ struct Unit {
 }
 
 impl Unit {
-    fn of(key: &str) -> Option<Self> {
+    fn for_key(key: &str) -> Option<Self> {
         let time = |name, factor| Self { name, parse: |text| Ok(parse_duration(text)?.as_micros()), factor };
         let units = [
             ("_bytes", Self { name: "bytes", parse: |text| parse_size(text).map(u128::from), factor: 1 }),

@@ -165,7 +165,7 @@ impl ClusterMap {
     }
 
     /// Returns whether the MDM considers both `device` and its server up.
-    pub fn device_alive(&self, device: DeviceId) -> bool {
+    pub fn is_device_up(&self, device: DeviceId) -> bool {
         let device = self.devices.get(&device).filter(|device| device.alive);
         device.and_then(|device| self.sds.get(&device.sds)).is_some_and(|sds| sds.alive)
     }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_groups_of_a_pool_go_with_it() {
+    fn removing_a_pool_removes_its_pgs() {
         let mut map = map();
         map.apply(pb::MapUpdate { revision: 11, pgs: vec![pg(5)], ..Default::default() }).unwrap();
         let removed = vec![pb::Removed { kind: pb::ObjectKind::Pool.into(), id: 1 }];
@@ -268,7 +268,7 @@ mod tests {
     /// A measurement: run with `--run-ignored all --no-capture`.
     #[test]
     #[ignore = "a measurement"]
-    fn what_a_change_of_one_volume_of_many_costs() {
+    fn cost_of_changing_one_volume_of_many() {
         const VOLUMES: u64 = 100_000;
         const CHANGES: u64 = 1_000;
         let volumes = (1..=VOLUMES).map(|id| volume(id, &format!("volume-{id}"))).collect();

@@ -7,8 +7,8 @@ use super::{ClusterMap, VolumeInfo, messages::plain_volume};
 impl ClusterMap {
     /// Returns the volumes mapped to `sdc` and their routing data. The revision is 0, so a watch that starts from it
     /// fetches a full map.
-    pub fn kept_for(&self, sdc: SdcId) -> pb::ClusterMap {
-        let volumes: Vec<_> = self.volumes.values().filter_map(|volume| kept_volume(volume, sdc)).collect();
+    pub fn subset_for(&self, sdc: SdcId) -> pb::ClusterMap {
+        let volumes: Vec<_> = self.volumes.values().filter_map(|volume| client_volume(volume, sdc)).collect();
         let is_used = |pool: u32| volumes.iter().any(|volume| volume.pool_id == pool);
         let pools = self.pools.values().filter(|pool| is_used(pool.id.0)).map(|pool| pb::Pool {
             id: pool.id.0,
@@ -51,7 +51,7 @@ impl ClusterMap {
     }
 }
 
-fn kept_volume(volume: &VolumeInfo, sdc: SdcId) -> Option<pb::Volume> {
+fn client_volume(volume: &VolumeInfo, sdc: SdcId) -> Option<pb::Volume> {
     Some(pb::Volume { mappings: vec![volume.mapping(sdc)?.into()], ..plain_volume(volume) })
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_what_the_client_sees_and_no_more() {
+    fn the_subset_has_only_what_the_client_sees() {
         let mapping = |sdc_id, iops_limit| pb::Mapping {
             sdc_id,
             access: pb::Access::ReadWrite.into(),
@@ -98,7 +98,7 @@ mod tests {
             ..Default::default()
         };
         let map = ClusterMap::from_full(full).unwrap();
-        let kept = ClusterMap::from_full(map.kept_for(SdcId(6))).unwrap();
+        let kept = ClusterMap::from_full(map.subset_for(SdcId(6))).unwrap();
         assert_eq!((kept.volumes.len(), kept.pools.len(), kept.pgs.len(), kept.revision.0), (1, 1, 1, 0));
         let (before, after) = (map.volume_named("v1").unwrap(), kept.volume_named("v1").unwrap());
         assert_eq!(after.mappings, before.mappings[..1]);

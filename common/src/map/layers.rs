@@ -33,7 +33,7 @@ pub struct VolumeLayers {
     /// The layer written once any open snapshot barrier ends; for a frozen volume, the layer that it exposes.
     pub head: LayerId,
     /// The open snapshot barrier that includes the volume, if any.
-    pub cut: Option<pb::OpenCut>,
+    pub barrier: Option<pb::OpenCut>,
     /// The volume is read-only.
     pub frozen: bool,
     /// The source volume of a snapshot; it may have been deleted.
@@ -58,7 +58,7 @@ impl From<&pb::Volume> for VolumeLayers {
         let record = || Box::new(pb::Volume { mappings: Vec::new(), cut: None, ..volume.clone() });
         Self {
             head,
-            cut: volume.cut,
+            barrier: volume.cut,
             frozen: volume.frozen,
             snapshot_of: (volume.snapshot_of != 0).then_some(VolumeId(volume.snapshot_of)),
             record: (head != LayerId(0) || volume.frozen).then(record),

@@ -141,7 +141,7 @@ impl From<&Mapping> for pb::Mapping {
 impl From<&VolumeInfo> for pb::Volume {
     fn from(volume: &VolumeInfo) -> Self {
         let record = volume.layers.record.as_deref().cloned().unwrap_or_else(|| plain_volume(volume));
-        Self { mappings: volume.mappings.iter().map(Into::into).collect(), cut: volume.layers.cut, ..record }
+        Self { mappings: volume.mappings.iter().map(Into::into).collect(), cut: volume.layers.barrier, ..record }
     }
 }
 

@@ -114,7 +114,7 @@ impl<K: TableKey, V: Clone> Table<K, V> {
     }
 
     fn bucket(&self, key: K) -> Option<&Vec<(K, V)>> {
-        self.buckets.get(place(key))?.as_deref()
+        self.buckets.get(bucket_index(key))?.as_deref()
     }
 
     fn bucket_mut(&mut self, key: K) -> &mut Bucket<K, V> {
@@ -122,7 +122,7 @@ impl<K: TableKey, V: Clone> Table<K, V> {
         if buckets.is_empty() {
             buckets.resize(BUCKETS, None);
         }
-        &mut buckets[place(key)]
+        &mut buckets[bucket_index(key)]
     }
 }
 
@@ -153,7 +153,7 @@ impl<K: TableKey, V: Clone + PartialEq> Table<K, V> {
     }
 }
 
-fn place(key: impl TableKey) -> usize {
+fn bucket_index(key: impl TableKey) -> usize {
     (key.number() % BUCKETS as u64) as usize
 }
 
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_small_pools_are_spread() {
+    fn pgs_of_small_pools_are_spread_over_buckets() {
         let mut table = Table::default();
         for pool in 0..1_000 {
             for index in 0..8 {

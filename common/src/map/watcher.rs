@@ -17,13 +17,13 @@ use crate::display::format_duration;
 use crate::{mdm::MdmClient, shutdown::Shutdown};
 
 /// Stream idle timeout. MDMs send a message every second, so a silent one is stuck and the next is tried.
-const SILENCE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial timeout for opening a stream, short so that an unreachable member costs little. It doubles with each
 /// consecutive timeout, so a slow member eventually succeeds.
-const FIRST_WORD: Duration = Duration::from_millis(500);
+const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum delay before trying the next member.
-const PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// Between two searches for host names that are not cached yet.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,7 +36,7 @@ enum StreamError {
     #[error("{}", .0.message())]
     Status(#[from] Status),
     #[error("the MDM sent nothing for {}", format_duration(*.0))]
-    Silent(Duration),
+    IdleTimeout(Duration),
     #[error("ended")]
     Ended,
     #[error("malformed map")]
@@ -44,7 +44,7 @@ enum StreamError {
     #[error("the MDM is behind: it has revision {theirs}, this process has {ours}")]
     Behind { theirs: Revision, ours: Revision },
     #[error("map updates out of order: revision {theirs} after {ours}")]
-    Disorder { theirs: Revision, ours: Revision },
+    OutOfOrder { theirs: Revision, ours: Revision },
     #[error("the MDM belongs to another cluster")]
     OtherCluster,
     #[error("the MDM has cluster generation {theirs}, but this process has seen generation {ours}")]
@@ -58,9 +58,9 @@ impl StreamError {
             // This member has compacted the missing updates. Another may have them, but a full map is always correct.
             Self::Status(status) if status::reason(status) == Some(Reason::Compacted) => true,
             // There is no telling which updates are missing.
-            Self::Malformed(_) | Self::Disorder { .. } => true,
+            Self::Malformed(_) | Self::OutOfOrder { .. } => true,
             Self::Status(_)
-            | Self::Silent(_)
+            | Self::IdleTimeout(_)
             | Self::Ended
             | Self::Behind { .. }
             | Self::OtherCluster
@@ -74,17 +74,17 @@ impl StreamError {
             _ => Duration::ZERO,
         };
         // Jitter avoids a thundering herd on the next member.
-        asked.max(PAUSE).min(LONGEST_PAUSE).mul_f64(rand::rng().random_range(0.5..1.5))
+        asked.max(MIN_BACKOFF).min(MAX_BACKOFF).mul_f64(rand::rng().random_range(0.5..1.5))
     }
 }
 
 /// How a stream begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Begin {
+enum StartMode {
     /// Resume from the current map's revision, or fetch a full map if there is none.
-    WhereItWas,
+    Resume,
     /// Fetch a full map. Stays in effect across failed members until one arrives.
-    Anew,
+    FullMap,
 }
 
 /// Watches the map until `shutdown`, failing over between members. A member that is behind the map already seen is
@@ -104,17 +104,17 @@ pub fn watch_from(
     let (sender, receiver) = watch::channel(known.map(Arc::new));
     tokio::spawn(async move {
         let follow = async {
-            let (mut begin, mut patience) = (Begin::WhereItWas, FIRST_WORD);
+            let (mut begin, mut open_timeout) = (StartMode::Resume, OPEN_TIMEOUT);
             loop {
                 let (endpoint, connection) = client.any_member();
-                let stream = Stream { mdms: &client, who: (kind, id), sender: &sender };
-                let Err(error) = stream.follow(MapClient::new(connection), &mut begin, &mut patience).await;
+                let stream = Stream { mdms: &client, component: (kind, id), sender: &sender };
+                let Err(error) = stream.follow(MapClient::new(connection), &mut begin, &mut open_timeout).await;
                 tracing::debug!(%endpoint, %error, "map stream ended; trying the next MDM");
                 if let StreamError::Status(status) = &error {
-                    client.refused_by(&endpoint, status);
+                    client.report_refusal(&endpoint, status);
                 }
                 if error.needs_full_map() {
-                    begin = Begin::Anew;
+                    begin = StartMode::FullMap;
                 }
                 tokio::time::sleep(error.pause()).await;
             }
@@ -123,7 +123,7 @@ pub fn watch_from(
             () = shutdown.cancelled() => {}
             () = sender.closed() => {}
             () = follow => {}
-            () = client.keep_history() => {}
+            () = client.persist_history() => {}
             () = prefetch_names(&client, &sender) => {}
         }
     });
@@ -147,7 +147,7 @@ async fn prefetch_names(client: &MdmClient, map: &watch::Sender<Option<Arc<Clust
 /// One stream from one member.
 struct Stream<'a> {
     mdms: &'a MdmClient,
-    who: (ComponentKind, u32),
+    component: (ComponentKind, u32),
     sender: &'a watch::Sender<Option<Arc<ClusterMap>>>,
 }
 
@@ -155,39 +155,39 @@ impl Stream<'_> {
     async fn follow(
         &self,
         client: MapClient<crate::mdm::Connection>,
-        begin: &mut Begin,
-        patience: &mut Duration,
+        begin: &mut StartMode,
+        open_timeout: &mut Duration,
     ) -> Result<std::convert::Infallible, StreamError> {
         // A full map holds 131,072 volumes at the limit; tonic's default of 4 MiB would not.
         let mut client = client.max_decoding_message_size(1 << 30);
         let (from_revision, cluster_generation) = match *begin {
-            Begin::WhereItWas => self.sender.borrow().as_ref().map_or((0, 0), |map| (map.revision.0, map.generation.0)),
-            Begin::Anew => (0, 0),
+            StartMode::Resume => self.sender.borrow().as_ref().map_or((0, 0), |map| (map.revision.0, map.generation.0)),
+            StartMode::FullMap => (0, 0),
         };
-        let (kind, id) = self.who;
+        let (kind, id) = self.component;
         let request = WatchRequest { from_revision, kind: kind.into(), id, cluster_generation };
-        let waits = std::mem::replace(patience, (*patience * 2).min(SILENCE));
+        let waits = std::mem::replace(open_timeout, (*open_timeout * 2).min(IDLE_TIMEOUT));
         let opened =
-            tokio::time::timeout(waits, client.watch(request)).await.map_err(|_| StreamError::Silent(waits))?;
-        *patience = FIRST_WORD;
+            tokio::time::timeout(waits, client.watch(request)).await.map_err(|_| StreamError::IdleTimeout(waits))?;
+        *open_timeout = OPEN_TIMEOUT;
         let mut stream = opened?.into_inner();
         loop {
-            let next = tokio::time::timeout(SILENCE, stream.message()).await;
-            let next = next.map_err(|_| StreamError::Silent(SILENCE))?;
+            let next = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await;
+            let next = next.map_err(|_| StreamError::IdleTimeout(IDLE_TIMEOUT))?;
             let WatchReply { event, updates, reached } = next?.ok_or(StreamError::Ended)?;
             let is_full = matches!(event, Some(Event::Full(_)));
-            self.take(event).await?;
+            self.handle_event(event).await?;
             if is_full {
-                *begin = Begin::WhereItWas;
+                *begin = StartMode::Resume;
             }
             self.apply(updates)?;
             if let Some((map, point)) = self.sender.borrow().as_ref().zip(reached) {
-                self.mdms.follow(map.generation, &point);
+                self.mdms.observe_history(map.generation, &point);
             }
         }
     }
 
-    async fn take(&self, event: Option<Event>) -> Result<(), StreamError> {
+    async fn handle_event(&self, event: Option<Event>) -> Result<(), StreamError> {
         let known = self.sender.borrow().clone();
         match event {
             Some(Event::Full(full)) => {
@@ -225,18 +225,18 @@ impl Stream<'_> {
         }
         // The stream starts with a full map if this side has none; an update before it is a server's mistake.
         let known = self.sender.borrow().clone().ok_or(MalformedMessage::Missing("full"))?;
-        self.sender.send_replace(Some(Arc::new(applied(&known, updates)?)));
+        self.sender.send_replace(Some(Arc::new(with_updates(&known, updates)?)));
         Ok(())
     }
 }
 
 /// Returns the map with all updates applied, or an error if any fails.
-fn applied(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMap, StreamError> {
+fn with_updates(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMap, StreamError> {
     let mut map = known.clone();
     for update in updates {
         let (theirs, ours) = (Revision(update.revision), map.revision);
         if theirs <= ours {
-            return Err(StreamError::Disorder { theirs, ours });
+            return Err(StreamError::OutOfOrder { theirs, ours });
         }
         map.apply(update)?;
     }
@@ -264,16 +264,16 @@ mod tests {
 
     #[test]
     fn the_updates_of_a_message_are_applied_in_order() {
-        let map = applied(&at_ten(), vec![update(11), update(15), update(16)]).unwrap();
+        let map = with_updates(&at_ten(), vec![update(11), update(15), update(16)]).unwrap();
         assert_eq!(map.revision, Revision(16));
         assert!(map.volume_named("v16").is_some());
     }
 
     #[test]
-    fn updates_out_of_order_or_told_twice_are_a_reason_to_list_again() {
+    fn reordered_or_duplicate_updates_force_a_full_map() {
         for bad in [vec![update(12), update(11)], vec![update(11), update(11)], vec![update(10)]] {
-            let error = applied(&at_ten(), bad).unwrap_err();
-            assert!(matches!(error, StreamError::Disorder { .. }) && error.needs_full_map(), "{error}");
+            let error = with_updates(&at_ten(), bad).unwrap_err();
+            assert!(matches!(error, StreamError::OutOfOrder { .. }) && error.needs_full_map(), "{error}");
         }
     }
 

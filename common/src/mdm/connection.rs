@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use pflex_proto::{
     bearer::AUTHORIZATION,
-    followed::Followed,
+    followed::HistoryPosition,
     ids::{ClusterGeneration, ClusterId},
     status,
 };
@@ -15,25 +15,25 @@ use tonic::{
 };
 
 use super::secrets::SecretGuard;
-use crate::telemetry::rpc::Calling;
+use crate::telemetry::rpc::InstrumentedChannel;
 
 /// An instrumented channel that adds the client's cluster id to every call.
-pub type Connection = InterceptedService<Calling<SecretGuard>, NameCluster>;
+pub type Connection = InterceptedService<InstrumentedChannel<SecretGuard>, CallMetadata>;
 
 /// Adds the metadata that lets an MDM reject clients of another cluster, a newer generation (S19) or a later history
 /// point (S18). Also sets the request timeout, so that the MDM does not propose expired requests.
 #[derive(Clone, Debug)]
-pub struct NameCluster {
+pub struct CallMetadata {
     pub(super) cluster: Option<ClusterId>,
     pub(super) generation: ClusterGeneration,
     pub(super) timeout: Option<Duration>,
     /// The newest history point that the client has seen, and the client's name.
-    pub(super) followed: Option<(Followed, Arc<str>)>,
+    pub(super) followed: Option<(HistoryPosition, Arc<str>)>,
     /// The caller's credential: a login token or an API key.
     pub(super) token: Option<MetadataValue<Ascii>>,
 }
 
-impl Interceptor for NameCluster {
+impl Interceptor for CallMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(timeout) = self.timeout {
             request.set_timeout(timeout);

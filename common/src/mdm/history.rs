@@ -3,7 +3,7 @@
 //!
 //! Every call carries that point. MDMs restarted from older files do not know it and refuse the call, so the component
 //! keeps its state and waits for up-to-date MDMs. The file is written when the point advances, at most once per
-//! [`PAUSE`]. A power loss can lose that last interval, and a rollback to within it then goes undetected here.
+//! [`WRITE_INTERVAL`]. A power loss can lose that last interval, and a rollback to within it then goes undetected here.
 //!
 //! The file is a line, `1 CLUSTER GENERATION.REVISION.MARK`; the first number is its version.
 
@@ -14,7 +14,7 @@ use std::{
 };
 
 use pflex_proto::{
-    followed::{Followed, NotAPoint},
+    followed::{HistoryPosition, ParsePositionError},
     ids::ClusterId,
     status::{self, Reason},
 };
@@ -26,7 +26,7 @@ use crate::{durable, net::Endpoint};
 /// The version this code writes, and the only one there is.
 const VERSION: &str = "1";
 /// Minimum interval between file writes; a busy cluster changes revision constantly.
-const PAUSE: Duration = Duration::from_millis(200);
+const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The newest history point seen, and the file that persists it.
 #[derive(Debug)]
@@ -34,13 +34,13 @@ pub(super) struct History {
     /// `None` disables tracking, as for CLI commands.
     path: Option<PathBuf>,
     state: Mutex<State>,
-    moved: Notify,
+    advanced: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     cluster: Option<ClusterId>,
-    newest: Option<Followed>,
+    newest: Option<HistoryPosition>,
     /// The last refusal from a rolled-back MDM, kept to avoid logging it twice.
     refusal: String,
 }
@@ -60,11 +60,11 @@ impl History {
             }
         });
         let (cluster, newest) = stored.unzip();
-        Self { path, state: Mutex::new(State { cluster, newest, refusal: String::new() }), moved: Notify::new() }
+        Self { path, state: Mutex::new(State { cluster, newest, refusal: String::new() }), advanced: Notify::new() }
     }
 
     /// Sets the cluster id, discarding a point that belongs to another cluster.
-    pub(super) fn belongs_to(&self, cluster: ClusterId) {
+    pub(super) fn set_cluster(&self, cluster: ClusterId) {
         let mut state = self.state();
         if state.cluster.replace(cluster).is_some_and(|before| before != cluster) {
             state.newest = None;
@@ -72,23 +72,23 @@ impl History {
     }
 
     /// Returns the newest point seen.
-    pub(super) fn newest(&self) -> Option<Followed> {
+    pub(super) fn newest(&self) -> Option<HistoryPosition> {
         self.state().newest
     }
 
     /// Advances the point. An older one comes from a lagging member and is ignored.
-    pub(super) fn advance(&self, to: Followed) {
+    pub(super) fn advance(&self, to: HistoryPosition) {
         let mut state = self.state();
         // CLI commands track nothing: they must reach any MDM, including to recover from a rollback.
         if self.path.is_some() && state.newest.is_none_or(|newest| to.is_after(&newest)) {
             state.newest = Some(to);
             drop(state);
-            self.moved.notify_one();
+            self.advanced.notify_one();
         }
     }
 
     /// Logs a refusal by an MDM whose history is older than this component's.
-    pub(super) fn refused(&self, endpoint: &Endpoint, error: &Status) {
+    pub(super) fn log_refusal(&self, endpoint: &Endpoint, error: &Status) {
         if status::reason(error) != Some(Reason::OlderHistory) {
             return;
         }
@@ -101,10 +101,10 @@ impl History {
     }
 
     /// Writes the file whenever the point has moved.
-    pub(super) async fn keep(&self) {
+    pub(super) async fn persist(&self) {
         let Some(path) = &self.path else { return std::future::pending().await };
         loop {
-            self.moved.notified().await;
+            self.advanced.notified().await;
             let stored = {
                 let state = self.state();
                 state.cluster.zip(state.newest)
@@ -117,7 +117,7 @@ impl History {
                     tracing::warn!("cannot save the last seen cluster revision: {error}: {}", error.io());
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(WRITE_INTERVAL).await;
         }
     }
 
@@ -126,7 +126,7 @@ impl History {
     }
 }
 
-fn load(path: &Path) -> Result<Option<(ClusterId, Followed)>, String> {
+fn load(path: &Path) -> Result<Option<(ClusterId, HistoryPosition)>, String> {
     let Some(content) = durable::read_if_exists(path).map_err(|error| error.to_string())? else { return Ok(None) };
     let text = String::from_utf8(content).map_err(|error| error.to_string())?;
     let parts: Vec<&str> = text.split_whitespace().collect();
@@ -135,7 +135,7 @@ fn load(path: &Path) -> Result<Option<(ClusterId, Followed)>, String> {
         return Err(format!("the file has format version {version}, but this release supports only {VERSION}"));
     }
     let cluster = cluster.parse().map_err(|error: uuid::Error| error.to_string())?;
-    Ok(Some((ClusterId(cluster), followed.parse().map_err(|error: NotAPoint| error.to_string())?)))
+    Ok(Some((ClusterId(cluster), followed.parse().map_err(|error: ParsePositionError| error.to_string())?)))
 }
 
 #[cfg(test)]
@@ -149,36 +149,36 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([3; 16]);
 
-    fn point(generation: u64, revision: u64) -> Followed {
+    fn point(generation: u64, revision: u64) -> HistoryPosition {
         let (generation, revision) = (ClusterGeneration(generation), Revision(revision));
-        Followed { generation, revision, leadership: LeadershipMark(revision.0 + 7) }
+        HistoryPosition { generation, revision, leadership: LeadershipMark(revision.0 + 7) }
     }
 
-    async fn until_kept(path: &Path, followed: Followed) {
+    async fn until_persisted(path: &Path, followed: HistoryPosition) {
         while load(path).unwrap() != Some((CLUSTER, followed)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     #[tokio::test]
-    async fn a_later_process_knows_how_far_the_cluster_was_followed() {
+    async fn the_history_position_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("followed");
         let history = History::open(Some(path.clone()));
         assert_eq!(history.newest(), None);
-        history.belongs_to(CLUSTER);
+        history.set_cluster(CLUSTER);
         history.advance(point(1, 60));
         history.advance(point(1, 52));
         tokio::select! {
-            () = history.keep() => {}
-            () = until_kept(&path, point(1, 60)) => {}
+            () = history.persist() => {}
+            () = until_persisted(&path, point(1, 60)) => {}
         }
         let later = History::open(Some(path.clone()));
         assert_eq!(later.newest(), Some(point(1, 60)), "a member that lags changes nothing");
-        later.belongs_to(CLUSTER);
+        later.set_cluster(CLUSTER);
         later.advance(point(2, 5));
         assert_eq!(later.newest(), Some(point(2, 5)), "after a restore revisions begin anew");
-        later.belongs_to(ClusterId::from_bytes([4; 16]));
+        later.set_cluster(ClusterId::from_bytes([4; 16]));
         assert_eq!(later.newest(), None, "of another cluster");
         for bad in ["", "1 x 1.60.7", "2 03030303-0303-0303-0303-030303030303 1.60.7"] {
             std::fs::write(&path, bad).unwrap();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_follows_nothing() {
+    fn a_cli_command_tracks_no_history() {
         let history = History::open(None);
         history.advance(point(1, 60));
         assert_eq!(history.newest(), None);

@@ -12,7 +12,7 @@ mod secrets;
 mod session;
 mod verdict;
 
-pub use client::{MdmClient, Patience};
+pub use client::{CallTimeouts, MdmClient};
 pub use connection::Connection;
 pub use error::MdmError;
 pub use pflex_proto::pb::RequestId;

@@ -17,7 +17,7 @@ use tonic::{
     transport::{self, Channel},
 };
 
-use crate::net::{Endpoint, TlsContext, identity::Encryption};
+use crate::net::{Endpoint, TlsContext, identity::TlsMode};
 
 /// Every release answers this method without a login, on leaders and followers alike.
 const PROBE: &str = "/pflex.v1.Cluster/Identify";
@@ -41,7 +41,7 @@ impl SecretGuard {
 
     /// Whether requests now cross the network in plain text.
     fn is_exposed(&self) -> bool {
-        self.remote.as_ref().is_some_and(|tls| tls.encryption() < Some(Encryption::Use))
+        self.remote.as_ref().is_some_and(|tls| tls.mode() < Some(TlsMode::Use))
     }
 }
 

@@ -24,7 +24,7 @@ impl Session {
         self.client
     }
 
-    /// Allocates a request id, which is outstanding until [`Self::answered`].
+    /// Allocates a request id, which is outstanding until [`Self::complete`].
     pub(super) fn begin(&mut self) -> RequestId {
         let sequence = self.next;
         self.next = sequence.next();
@@ -34,7 +34,7 @@ impl Session {
     }
 
     /// Marks the request as complete, so that the low-water mark can pass it.
-    pub(super) fn answered(&mut self, request: RequestId) {
+    pub(super) fn complete(&mut self, request: RequestId) {
         if request.client_id == self.client.0 {
             self.unanswered.remove(&ClientSequence(request.sequence));
         }
@@ -52,9 +52,9 @@ mod tests {
         let second = session.begin();
         assert_eq!((first.sequence, first.low_water), (1, 1));
         assert_eq!((second.sequence, second.low_water), (2, 1));
-        session.answered(second);
+        session.complete(second);
         assert_eq!(session.begin().low_water, 1, "the first may still be retried");
-        session.answered(first);
+        session.complete(first);
         assert_eq!(session.begin().low_water, 3);
     }
 }

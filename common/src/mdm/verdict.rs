@@ -6,10 +6,10 @@ use pflex_proto::status::{self, Reason};
 use tonic::{Code, Status};
 
 /// Cap on a server's retry-after delay. No MDM requests more, and a longer one would look like an outage.
-const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(5);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// What an attempt's failure means for the call.
-pub(super) enum Verdict {
+pub(super) enum FailureKind {
     /// A definite error: return it to the caller.
     Final,
     /// Not executed: try another member.
@@ -21,11 +21,11 @@ pub(super) enum Verdict {
 }
 
 /// Classifies `error`. `pause` is the delay used when an overloaded server specifies none.
-pub(super) fn judge(error: &Status, pause: Duration) -> Verdict {
+pub(super) fn classify(error: &Status, pause: Duration) -> FailureKind {
     match status::reason(error) {
         Some(Reason::Overloaded) => {
             let asked = status::retry_after_ms(error).map_or(pause, Duration::from_millis);
-            Verdict::Overloaded(asked.min(LONGEST_RETRY_AFTER))
+            FailureKind::Overloaded(asked.min(MAX_RETRY_AFTER))
         }
         // A member from before a restore may still be running alongside the restored ones.
         Some(
@@ -34,22 +34,22 @@ pub(super) fn judge(error: &Status, pause: Duration) -> Verdict {
             | Reason::DeadlinePassed
             | Reason::OlderGeneration
             | Reason::OlderHistory,
-        ) => Verdict::NotExecuted,
-        Some(Reason::UnknownOutcome | Reason::NoQuorum) => Verdict::Ambiguous,
-        Some(_) => Verdict::Final,
+        ) => FailureKind::NotExecuted,
+        Some(Reason::UnknownOutcome | Reason::NoQuorum) => FailureKind::Ambiguous,
+        Some(_) => FailureKind::Final,
         // The status comes from tonic, not an MDM. Only a refused connection proves that the call was not executed.
         None => match error.code() {
-            Code::Unavailable | Code::Unknown | Code::Internal if refused(error) => Verdict::NotExecuted,
+            Code::Unavailable | Code::Unknown | Code::Internal if is_connect_failure(error) => FailureKind::NotExecuted,
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal => {
-                Verdict::Ambiguous
+                FailureKind::Ambiguous
             }
-            _ => Verdict::Final,
+            _ => FailureKind::Final,
         },
     }
 }
 
 /// Whether the connection was never made.
-fn refused(error: &Status) -> bool {
+fn is_connect_failure(error: &Status) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {
         if error.downcast_ref::<std::io::Error>().is_some_and(|io| io.kind() == std::io::ErrorKind::ConnectionRefused) {

@@ -1,7 +1,7 @@
 //! Why a TLS connection to another process failed on a certificate, with the remedy.
 //!
 //! The HTTP/2 layer reduces such failures to "transport error", and in TLS 1.3 a client learns that its own certificate
-//! was rejected only at its first read. So every gRPC connector is wrapped in [`Observed`], which records the latest
+//! was rejected only at its first read. So every gRPC connector is wrapped in [`ObservedConnector`], which records the latest
 //! problem for each address, logs it once, and clears it when a connection to that address works or fails for another
 //! reason.
 
@@ -22,7 +22,7 @@ use crate::clock::{rfc3339, wall_ms};
 
 /// Addresses whose problem is kept. A few explain an outage; the oldest entry goes first.
 const MAX_PROBLEMS: usize = 256;
-const RENEWAL: &str =
+const RENEWAL_HINT: &str =
     "a running process renews a certificate from the cluster's CA by itself; one from your own CA must be replaced";
 
 /// A connection that failed because one end rejected the other's certificate.
@@ -36,14 +36,14 @@ pub struct CertificateProblem {
 
 impl CertificateProblem {
     /// Returns `None` if `error` is not about a certificate.
-    fn of(address: &Endpoint, error: &io::Error, now_ms: u64) -> Option<Self> {
+    fn from_error(address: &Endpoint, error: &io::Error, now_ms: u64) -> Option<Self> {
         let (cause, remedy) = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
             rustls::Error::InvalidCertificate(error) => {
-                let (why, remedy) = peer_certificate(error);
+                let (why, remedy) = explain_peer_certificate(error);
                 (format!("the certificate of {address} {why}"), remedy)
             }
             rustls::Error::AlertReceived(alert) => {
-                let (why, remedy) = own_certificate(*alert, now_ms)?;
+                let (why, remedy) = explain_own_certificate(*alert, now_ms)?;
                 (format!("{address} rejected this process's certificate: {why}"), remedy)
             }
             _ => return None,
@@ -53,12 +53,12 @@ impl CertificateProblem {
 }
 
 /// Why this process rejected its peer's certificate, and the remedy.
-fn peer_certificate(error: &CertificateError) -> (String, String) {
-    let shown = |time: &UnixTime| minute(time.as_secs().saturating_mul(1_000));
+fn explain_peer_certificate(error: &CertificateError) -> (String, String) {
+    let shown = |time: &UnixTime| format_minute(time.as_secs().saturating_mul(1_000));
     match error {
         CertificateError::ExpiredContext { time, not_after } => (
             format!("expired at {}, and this host's clock shows {}", shown(not_after), shown(time)),
-            format!("check the clocks of both hosts; {RENEWAL}"),
+            format!("check the clocks of both hosts; {RENEWAL_HINT}"),
         ),
         CertificateError::NotValidYetContext { time, not_before } => (
             format!("is not valid before {}, and this host's clock shows {}", shown(not_before), shown(time)),
@@ -78,12 +78,12 @@ fn peer_certificate(error: &CertificateError) -> (String, String) {
 }
 
 /// Why the peer rejected this process's certificate, and the remedy.
-fn own_certificate(alert: AlertDescription, now_ms: u64) -> Option<(String, String)> {
+fn explain_own_certificate(alert: AlertDescription, now_ms: u64) -> Option<(String, String)> {
     match alert {
         // The alert is the same for a certificate that is not valid yet.
         AlertDescription::CertificateExpired => Some((
             "it is expired or not valid yet by that host's clock".to_owned(),
-            format!("check the clocks of both hosts (this one shows {}); {RENEWAL}", minute(now_ms)),
+            format!("check the clocks of both hosts (this one shows {}); {RENEWAL_HINT}", format_minute(now_ms)),
         )),
         AlertDescription::UnknownCA
         | AlertDescription::DecryptError
@@ -98,7 +98,7 @@ fn own_certificate(alert: AlertDescription, now_ms: u64) -> Option<(String, Stri
 }
 
 /// Without seconds, so that a lasting problem is logged once a minute at most.
-fn minute(ms: u64) -> String {
+fn format_minute(ms: u64) -> String {
     let time = rfc3339(ms);
     format!("{} UTC", time.rsplit_once(':').map_or(&*time, |(minute, _)| minute).replace('T', " "))
 }
@@ -109,7 +109,7 @@ pub(super) struct ProblemLog(Arc<Mutex<Vec<CertificateProblem>>>);
 
 impl ProblemLog {
     /// Returns the problem of the first of `addresses` that has one.
-    pub(super) fn among(&self, addresses: &[Endpoint]) -> Option<CertificateProblem> {
+    pub(super) fn find(&self, addresses: &[Endpoint]) -> Option<CertificateProblem> {
         let problems = self.lock();
         addresses.iter().find_map(|address| problems.iter().find(|problem| problem.address == *address)).cloned()
     }
@@ -135,13 +135,13 @@ impl ProblemLog {
 
 /// A connector whose certificate failures are recorded.
 #[derive(Clone)]
-pub(super) struct Observed<C> {
+pub(super) struct ObservedConnector<C> {
     pub(super) connector: C,
     pub(super) address: Endpoint,
     pub(super) problems: ProblemLog,
 }
 
-impl<C, S> Service<Uri> for Observed<C>
+impl<C, S> Service<Uri> for ObservedConnector<C>
 where
     C: Service<Uri, Response = TokioIo<S>, Error = io::Error>,
     C::Future: Send + 'static,
@@ -163,7 +163,7 @@ where
                     unconfirmed: Some((address, problems)),
                 })),
                 Err(error) => {
-                    problems.record(&address, CertificateProblem::of(&address, &error, wall_ms()));
+                    problems.record(&address, CertificateProblem::from_error(&address, &error, wall_ms()));
                     Err(error)
                 }
             }
@@ -182,7 +182,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, into));
         if let Some((address, problems)) = self.unconfirmed.take() {
-            match read.as_ref().map_err(|error| CertificateProblem::of(&address, error, wall_ms())) {
+            match read.as_ref().map_err(|error| CertificateProblem::from_error(&address, error, wall_ms())) {
                 Ok(()) => problems.record(&address, None),
                 Err(Some(problem)) => problems.record(&address, Some(problem)),
                 // A reset can overtake the peer's alert, so it proves nothing.
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     fn problem(address: &Endpoint, error: impl Into<rustls::Error>) -> Option<CertificateProblem> {
-        CertificateProblem::of(address, &io::Error::new(io::ErrorKind::InvalidData, error.into()), 0)
+        CertificateProblem::from_error(address, &io::Error::new(io::ErrorKind::InvalidData, error.into()), 0)
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
             assert!(problem.cause.contains(cause) && problem.remedy.contains(remedy), "{problem}");
         }
         assert_eq!(problem(&address, rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)), None);
-        assert_eq!(CertificateProblem::of(&address, &io::ErrorKind::ConnectionRefused.into(), 0), None);
+        assert_eq!(CertificateProblem::from_error(&address, &io::ErrorKind::ConnectionRefused.into(), 0), None);
     }
 
     #[test]
@@ -262,9 +262,9 @@ mod tests {
         let problems = ProblemLog::default();
         let unknown_ca = problem(&addresses[1], CertificateError::UnknownIssuer);
         problems.record(&addresses[1], unknown_ca.clone());
-        assert_eq!(problems.among(&addresses), unknown_ca);
-        assert_eq!(problems.among(&addresses[..1]), None);
+        assert_eq!(problems.find(&addresses), unknown_ca);
+        assert_eq!(problems.find(&addresses[..1]), None);
         problems.record(&addresses[1], None);
-        assert_eq!(problems.among(&addresses), None);
+        assert_eq!(problems.find(&addresses), None);
     }
 }

@@ -21,7 +21,7 @@ use self::resolver::{Resolved, Resolver};
 /// A connect that takes longer has failed; loopback and LAN answer in a millisecond.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before also trying a name's next address (RFC 8305 recommends 250 ms).
-const NEXT_ADDRESS: Duration = Duration::from_millis(250);
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
 /// What `/etc/hosts` calls the loopback addresses.
 const LOCAL_NAMES: [&str; 4] = ["localhost", "localhost.localdomain", "ip6-localhost", "ip6-loopback"];
@@ -85,7 +85,7 @@ pub struct ConnectError {
 
 impl ConnectError {
     /// Returns whether the connection was refused, which is half of a proof of death (S8).
-    pub fn refused(&self) -> bool {
+    pub fn is_refused(&self) -> bool {
         self.source.kind() == io::ErrorKind::ConnectionRefused
     }
 }
@@ -118,7 +118,7 @@ impl Endpoint {
 
     /// Returns the address for a local client: a wildcard becomes 127.0.0.1.
     #[must_use]
-    pub fn on_this_host(&self) -> Self {
+    pub fn wildcard_to_loopback(&self) -> Self {
         if self.is_wildcard() { Self::new("127.0.0.1", self.port()) } else { self.clone() }
     }
 
@@ -189,7 +189,7 @@ async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<
                 Some(Err(error)) => last = error,
                 None => return Err(last),
             },
-            () = tokio::time::sleep(NEXT_ADDRESS), if has_more => {}
+            () = tokio::time::sleep(NEXT_ADDRESS_DELAY), if has_more => {}
         }
     }
 }
@@ -207,18 +207,18 @@ pub fn server_name(address: &Endpoint) -> io::Result<ServerName<'static>> {
 const DATA_KEEPALIVE: Duration = Duration::from_secs(2);
 /// `TCP_USER_TIMEOUT`: detects a dead host. A frozen process does not trigger it, because its kernel still acknowledges
 /// data.
-const DATA_UNCONFIRMED: Duration = Duration::from_secs(6);
+const DATA_USER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Sets the data-plane socket options, on either end: `TCP_NODELAY`, and timeouts that detect a vanished host.
 ///
 /// # Errors
 /// The socket's.
-pub fn tune_data(stream: &TcpStream) -> io::Result<()> {
+pub fn set_data_socket_options(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(DATA_KEEPALIVE).with_interval(DATA_KEEPALIVE).with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(Some(DATA_UNCONFIRMED))
+    socket.set_tcp_user_timeout(Some(DATA_USER_TIMEOUT))
 }
 
 /// Connects to a data plane.
@@ -228,7 +228,7 @@ pub fn tune_data(stream: &TcpStream) -> io::Result<()> {
 pub async fn connect_data(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
     let connecting = async {
         let stream = endpoint.connect().await?;
-        tune_data(&stream)?;
+        set_data_socket_options(&stream)?;
         Ok(stream)
     };
     tokio::time::timeout(CONNECT_TIMEOUT, connecting)
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_that_only_their_own_host_reaches_are_known() {
+    fn loopback_and_wildcard_addresses_are_local() {
         let is_local = |text: &str| text.parse::<Endpoint>().unwrap().is_local();
         for local in
             ["127.0.0.1:1", "127.8.9.1:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "LocalHost.:1", "0.0.0.0:1", "[::]:1"]
@@ -267,15 +267,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_listening_is_a_refusal() {
+    async fn a_closed_port_is_reported_as_refused() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
         drop(listener);
-        assert!(connect_data(&endpoint).await.unwrap_err().refused());
+        assert!(connect_data(&endpoint).await.unwrap_err().is_refused());
     }
 
     #[tokio::test]
-    async fn a_last_known_address_connects_but_its_refusal_proves_no_death() {
+    async fn a_cached_address_connects_but_never_counts_as_refused() {
         let answer = std::sync::Mutex::new(Some(vec![SocketAddr::from(([127, 0, 0, 1], 0))]));
         let resolver =
             Resolver::new(move |_| answer.lock().unwrap().take().ok_or_else(|| io::Error::other("DNS is down")));
@@ -287,7 +287,7 @@ mod tests {
         endpoint.connect_with(&resolver).await.unwrap();
         drop(listener);
         let source = endpoint.connect_with(&resolver).await.unwrap_err();
-        assert!(!ConnectError { endpoint, source }.refused());
+        assert!(!ConnectError { endpoint, source }.is_refused());
     }
 
     #[tokio::test]

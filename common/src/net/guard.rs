@@ -1,6 +1,6 @@
 //! Accepts connections, enforcing a connection limit and a handshake timeout.
 //!
-//! A connection beyond the limit evicts an unauthenticated one ([`Slots`]). If there is none it is closed at once, so
+//! A connection beyond the limit evicts an unauthenticated one ([`ConnectionSlots`]). If there is none it is closed at once, so
 //! that the client tries another member instead of waiting in the accept queue. A connection that does not send the
 //! HTTP/2 preface and settings in time is closed, because keepalive pings cannot detect a dead peer before then.
 //!
@@ -29,23 +29,23 @@ use tonic::{codegen::tokio_stream, transport::server::Connected};
 use super::{
     identity::TlsContext,
     peer::Peer,
-    plain::{Carries, Term},
-    slots::{Slot, Slots},
+    plain::{Registration, Traffic},
+    slots::{ConnectionSlot, ConnectionSlots},
 };
 use crate::telemetry::pages::Pages;
 
 /// The first byte of a TLS connection: a record of the handshake.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 /// Start of the HTTP/2 connection preface; no HTTP/1 request begins this way.
-const HTTP2: &[u8] = b"PRI";
+const HTTP2_PREFIX: &[u8] = b"PRI";
 /// Bytes of HTTP/2's connection preface with the empty settings frame that must follow it.
-const GREETING_BYTES: usize = 24 + 9;
+const PREFACE_BYTES: usize = 24 + 9;
 /// Default handshake timeout, long enough for a distant client on a poor link.
-const GREETING_TIME: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Back-off after a failed `accept`, most likely for lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Minimum interval between connection-limit warnings.
-const SAY_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The limits of a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,13 +53,13 @@ pub struct ConnectionLimits {
     /// Maximum number of concurrent connections.
     pub connections: usize,
     /// Timeout for a connection's first bytes.
-    pub greeting: Duration,
+    pub handshake_timeout: Duration,
 }
 
 impl ConnectionLimits {
     /// Returns limits for `connections` connections, with the default handshake timeout.
-    pub const fn of(connections: usize) -> Self {
-        Self { connections, greeting: GREETING_TIME }
+    pub const fn new(connections: usize) -> Self {
+        Self { connections, handshake_timeout: HANDSHAKE_TIMEOUT }
     }
 }
 
@@ -69,17 +69,17 @@ pub struct Incoming {
     listener: TcpListener,
     tls: TlsContext,
     limits: ConnectionLimits,
-    slots: Slots,
-    pause: Option<Pin<Box<Sleep>>>,
-    said: Option<Instant>,
+    slots: ConnectionSlots,
+    backoff: Option<Pin<Box<Sleep>>>,
+    warned_at: Option<Instant>,
     pages: Option<Pages>,
     cluster_only: bool,
     is_secured: Option<IsSecured>,
-    refused: Option<Refused>,
+    on_handshake_failure: Option<HandshakeFailureHook>,
     /// Set for a web server.
     https: Option<Https>,
     /// Connections awaiting protocol detection or being served a page. Each holds a slot.
-    undecided: JoinSet<Option<Guarded>>,
+    handshakes: JoinSet<Option<AcceptedConnection>>,
 }
 
 /// TLS for browsers and other HTTP/1 clients.
@@ -102,11 +102,11 @@ impl std::fmt::Debug for IsSecured {
 
 /// Callback for failed TLS handshakes.
 #[derive(Clone)]
-struct Refused(Arc<Tell>);
+struct HandshakeFailureHook(Arc<HandshakeFailureFn>);
 
-type Tell = dyn Fn(&Peer, &str) + Send + Sync;
+type HandshakeFailureFn = dyn Fn(&Peer, &str) + Send + Sync;
 
-impl std::fmt::Debug for Refused {
+impl std::fmt::Debug for HandshakeFailureHook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Refused(..)")
     }
@@ -114,26 +114,26 @@ impl std::fmt::Debug for Refused {
 
 impl Incoming {
     pub(super) fn new(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Self {
-        let undecided = JoinSet::new();
+        let handshakes = JoinSet::new();
         Self {
             listener,
             tls: tls.clone(),
             limits,
-            slots: Slots::new(limits.connections),
-            pause: None,
-            said: None,
+            slots: ConnectionSlots::new(limits.connections),
+            backoff: None,
+            warned_at: None,
             pages: None,
             cluster_only: false,
             is_secured: None,
-            refused: None,
+            on_handshake_failure: None,
             https: None,
-            undecided,
+            handshakes,
         }
     }
 
     /// Accepts only cluster processes. Enforced once TLS is required, since remote peers cannot be identified before.
     #[must_use]
-    pub fn of_the_cluster_only(self) -> Self {
+    pub fn cluster_peers_only(self) -> Self {
         Self { cluster_only: true, ..self }
     }
 
@@ -145,10 +145,10 @@ impl Incoming {
     }
 
     /// Reports failed handshakes to `refused`. Plaintext peers are then admitted even when TLS is required,
-    /// [flagged](Peer::is_in_the_open) so that the server can explain its refusal.
+    /// [flagged](Peer::is_forbidden_plaintext) so that the server can explain its refusal.
     #[must_use]
-    pub fn telling(self, refused: impl Fn(&Peer, &str) + Send + Sync + 'static) -> Self {
-        Self { refused: Some(Refused(Arc::new(refused))), ..self }
+    pub fn reporting_handshake_failures(self, refused: impl Fn(&Peer, &str) + Send + Sync + 'static) -> Self {
+        Self { on_handshake_failure: Some(HandshakeFailureHook(Arc::new(refused))), ..self }
     }
 
     /// Serves `pages` to clients that do not use HTTP/2.
@@ -175,23 +175,23 @@ impl Incoming {
         Some(Arc::new(config).into())
     }
 
-    fn admit(&mut self, stream: TcpStream, peer: SocketAddr) -> Option<Guarded> {
-        if self.slots.is_full() && self.said.is_none_or(|at| at.elapsed() > SAY_EVERY) {
-            self.said = Some(Instant::now());
+    fn admit(&mut self, stream: TcpStream, peer: SocketAddr) -> Option<AcceptedConnection> {
+        if self.slots.is_full() && self.warned_at.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
+            self.warned_at = Some(Instant::now());
             tracing::warn!(%peer, "this port is at its connection limit; unauthenticated connections are closed first, then new ones");
         }
-        let slot = self.slots.take(peer.ip().to_canonical())?;
+        let slot = self.slots.acquire(peer.ip().to_canonical())?;
         // Only latency suffers without it.
         drop(stream.set_nodelay(true));
-        let due = Box::pin(tokio::time::sleep(self.limits.greeting));
-        let term = self.tls.register_plaintext(Some(peer), Carries::Requests);
+        let due = Box::pin(tokio::time::sleep(self.limits.handshake_timeout));
+        let registration = self.tls.register_plaintext(Some(peer), Traffic::Requests);
         let peer = self.tls.peer(peer, stream.local_addr().ok()).with_ticket(slot.ticket());
-        let (stream, greeting) = (Stream::Plain(stream), Some((due, GREETING_BYTES)));
-        Some(Guarded { stream, term, peer, greeting, unread: Vec::new(), slot })
+        let (stream, preface) = (Stream::Plain(stream), Some((due, PREFACE_BYTES)));
+        Some(AcceptedConnection { stream, registration, peer, preface, unread: Vec::new(), slot })
     }
 
     fn is_refused_local_user(&self, peer: &Peer) -> bool {
-        // Where TLS is required, another user may still show a certificate; `decide` checks that.
+        // Where TLS is required, another user may still show a certificate; `detect_protocol` checks that.
         self.is_secured.as_ref().is_some_and(|IsSecured(is_secured)| {
             let is_local = peer.address().is_some_and(|address| address.is_loopback());
             is_local && !self.tls.is_required() && !peer.is_local_owner() && is_secured()
@@ -200,49 +200,56 @@ impl Incoming {
 }
 
 impl tokio_stream::Stream for Incoming {
-    type Item = io::Result<Guarded>;
+    type Item = io::Result<AcceptedConnection>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Poll::Ready(Some(decided)) = self.undecided.poll_join_next(context) {
+            if let Poll::Ready(Some(decided)) = self.handshakes.poll_join_next(context) {
                 match decided {
-                    Ok(Some(guarded)) => return Poll::Ready(Some(Ok(guarded))),
+                    Ok(Some(connection)) => return Poll::Ready(Some(Ok(connection))),
                     Ok(None) | Err(_) => continue,
                 }
             }
-            if let Some(pause) = &mut self.pause {
+            if let Some(pause) = &mut self.backoff {
                 ready!(pause.as_mut().poll(context));
-                self.pause = None;
+                self.backoff = None;
             }
             match ready!(self.listener.poll_accept(context)) {
                 Ok((stream, peer)) => {
-                    let Some(guarded) = self.admit(stream, peer) else { continue };
-                    if self.is_refused_local_user(&guarded.peer) {
+                    let Some(connection) = self.admit(stream, peer) else { continue };
+                    if self.is_refused_local_user(&connection.peer) {
                         tracing::warn!(%peer, "connection refused: the peer is another user of this host");
                         continue;
                     }
                     // These servers do not authenticate single requests, so the connection itself counts.
-                    if self.cluster_only && guarded.peer.is_our_own() {
-                        guarded.peer.mark_authenticated();
+                    if self.cluster_only && connection.peer.is_trusted_local_user() {
+                        connection.peer.mark_authenticated();
                     }
-                    let (acceptor, pages, evicted) = (self.acceptor(), self.pages.clone(), guarded.slot.ended());
+                    let (acceptor, pages, evicted) = (self.acceptor(), self.pages.clone(), connection.slot.ended());
                     if let Some(Https { config, .. }) = self.https.clone().filter(|_| acceptor.is_none()) {
-                        let secured = guarded.secured_if_asked(config, self.tls.clone());
-                        let secured = tokio::time::timeout(self.limits.greeting, secured);
-                        self.undecided.spawn(unless(evicted, async { secured.await.ok()? }));
+                        let secured = connection.accept_optional_tls(config, self.tls.clone());
+                        let secured = tokio::time::timeout(self.limits.handshake_timeout, secured);
+                        self.handshakes.spawn(unless_evicted(evicted, async { secured.await.ok()? }));
                         continue;
                     }
                     if acceptor.is_none() && pages.is_none() {
-                        return Poll::Ready(Some(Ok(guarded)));
+                        return Poll::Ready(Some(Ok(connection)));
                     }
-                    let (tls, refused) = (self.tls.clone(), self.refused.clone());
-                    let decided =
-                        decide(guarded, tls, acceptor, self.limits.greeting, self.cluster_only, refused, pages);
-                    self.undecided.spawn(unless(evicted, decided));
+                    let (tls, refused) = (self.tls.clone(), self.on_handshake_failure.clone());
+                    let decided = detect_protocol(
+                        connection,
+                        tls,
+                        acceptor,
+                        self.limits.handshake_timeout,
+                        self.cluster_only,
+                        refused,
+                        pages,
+                    );
+                    self.handshakes.spawn(unless_evicted(evicted, decided));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    self.pause = Some(Box::pin(tokio::time::sleep(PAUSE)));
+                    self.backoff = Some(Box::pin(tokio::time::sleep(ACCEPT_BACKOFF)));
                 }
             }
         }
@@ -250,7 +257,10 @@ impl tokio_stream::Stream for Incoming {
 }
 
 /// Drops the connection if it is evicted during a handshake, which reads the socket directly.
-async fn unless(evicted: impl Future<Output = ()>, decided: impl Future<Output = Option<Guarded>>) -> Option<Guarded> {
+async fn unless_evicted(
+    evicted: impl Future<Output = ()>,
+    decided: impl Future<Output = Option<AcceptedConnection>>,
+) -> Option<AcceptedConnection> {
     tokio::select! {
         () = evicted => None,
         guarded = decided => guarded,
@@ -259,65 +269,65 @@ async fn unless(evicted: impl Future<Output = ()>, decided: impl Future<Output =
 
 /// Detects the protocol and returns a connection meant for the server, with no bytes consumed. Other connections are
 /// served here or closed.
-async fn decide(
-    guarded: Guarded,
+async fn detect_protocol(
+    connection: AcceptedConnection,
     tls: TlsContext,
     acceptor: Option<TlsAcceptor>,
     greeting: Duration,
     cluster_only: bool,
-    refused: Option<Refused>,
+    refused: Option<HandshakeFailureHook>,
     pages: Option<Pages>,
-) -> Option<Guarded> {
-    let guarded = match acceptor {
+) -> Option<AcceptedConnection> {
+    let connection = match acceptor {
         Some(acceptor) => {
-            let peer = guarded.peer.clone();
-            let secured = guarded.secured(&tls, &acceptor, greeting, refused.as_ref()).await?;
-            if cluster_only && tls.is_required() && !secured.peer.is_of_the_cluster() {
+            let peer = connection.peer.clone();
+            let secured = connection.accept_tls(&tls, &acceptor, greeting, refused.as_ref()).await?;
+            if cluster_only && tls.is_required() && !secured.peer.is_cluster_process() {
                 tracing::warn!(peer = ?peer.address(), "connection refused: the peer presented no cluster certificate");
                 return None;
             }
             secured
         }
-        None => guarded,
+        None => connection,
     };
     match pages {
-        Some(pages) => shown(guarded, pages).await,
-        None => Some(guarded),
+        Some(pages) => serve_page_unless_http2(connection, pages).await,
+        None => Some(connection),
     }
 }
 
 /// Returns an HTTP/2 connection; serves a page on any other.
-async fn shown(mut guarded: Guarded, pages: Pages) -> Option<Guarded> {
-    let mut begun = Vec::with_capacity(GREETING_BYTES);
-    while HTTP2.starts_with(&begun) && begun.len() < HTTP2.len() {
-        if guarded.read_buf(&mut begun).await.ok()? == 0 {
+async fn serve_page_unless_http2(mut connection: AcceptedConnection, pages: Pages) -> Option<AcceptedConnection> {
+    let mut prefix = Vec::with_capacity(PREFACE_BYTES);
+    while HTTP2_PREFIX.starts_with(&prefix) && prefix.len() < HTTP2_PREFIX.len() {
+        if connection.read_buf(&mut prefix).await.ok()? == 0 {
             return None;
         }
     }
-    if begun.starts_with(HTTP2) {
-        guarded.unread = begun;
-        return Some(guarded);
+    if prefix.starts_with(HTTP2_PREFIX) {
+        connection.unread = prefix;
+        return Some(connection);
     }
-    if guarded.peer.is_in_the_open() {
+    if connection.peer.is_forbidden_plaintext() {
         return None;
     }
-    guarded.greeting = None;
-    pages.serve(guarded, begun).await;
+    connection.preface = None;
+    pages.serve(connection, prefix).await;
     None
 }
 
 /// An accepted connection, which holds a listener slot.
 #[derive(Debug)]
-pub struct Guarded {
+pub struct AcceptedConnection {
     stream: Stream,
     /// Closes a remote plaintext connection once TLS is required; `None` if exempt or already TLS.
-    term: Option<Term>,
+    registration: Option<Registration>,
     peer: Peer,
     /// Deadline and remaining byte count of the HTTP/2 preface; `None` once it has arrived.
-    greeting: Option<(Pin<Box<Sleep>>, usize)>,
+    preface: Option<(Pin<Box<Sleep>>, usize)>,
     /// Bytes read during protocol detection, to be replayed to the server.
     unread: Vec<u8>,
-    slot: Slot,
+    slot: ConnectionSlot,
 }
 
 /// A plaintext or TLS stream.
@@ -337,7 +347,7 @@ macro_rules! either {
     };
 }
 
-impl Guarded {
+impl AcceptedConnection {
     /// Returns the connection's peer.
     pub const fn peer(&self) -> &Peer {
         &self.peer
@@ -359,25 +369,25 @@ impl Guarded {
     }
 
     /// Makes the TLS handshake if the client begins one, and leaves any other connection as it is.
-    async fn secured_if_asked(self, config: Arc<ServerConfig>, tls: TlsContext) -> Option<Self> {
+    async fn accept_optional_tls(self, config: Arc<ServerConfig>, tls: TlsContext) -> Option<Self> {
         let mut first = [0];
         if let Stream::Plain(stream) = &self.stream {
             stream.peek(&mut first).await.ok()?;
         }
         if first[0] == TLS_HANDSHAKE {
-            self.secured(&tls, &config.into(), GREETING_TIME, None).await
+            self.accept_tls(&tls, &config.into(), HANDSHAKE_TIMEOUT, None).await
         } else {
             Some(self)
         }
     }
 
     /// Makes the TLS handshake if the client begins one. Plain text from other hosts is refused once TLS is required.
-    async fn secured(
+    async fn accept_tls(
         self,
         tls: &TlsContext,
         acceptor: &TlsAcceptor,
         within: Duration,
-        refused: Option<&Refused>,
+        refused: Option<&HandshakeFailureHook>,
     ) -> Option<Self> {
         let Stream::Plain(stream) = self.stream else { return Some(self) };
         let (mut first, deadline) = ([0], tokio::time::Instant::now() + within);
@@ -389,8 +399,8 @@ impl Guarded {
             if tls.is_required() && !self.peer.is_local_owner() {
                 if refused.is_some() {
                     // Keep the connection open so that the client receives the refusal.
-                    let (stream, peer) = (Stream::Plain(stream), self.peer.in_the_open());
-                    return Some(Self { stream, term: None, peer, ..self });
+                    let (stream, peer) = (Stream::Plain(stream), self.peer.with_forbidden_plaintext());
+                    return Some(Self { stream, registration: None, peer, ..self });
                 }
                 tracing::warn!(peer = ?self.peer.address(), "plaintext connection refused: TLS is required");
                 return None;
@@ -401,15 +411,17 @@ impl Guarded {
         match timeout_at(deadline, acceptor.accept(stream)).await.unwrap_or_else(stalled) {
             Ok(stream) => {
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-                let peer = self.peer.certified(shown);
+                let peer = self.peer.with_certificate(shown);
                 if shown.is_some() {
                     peer.mark_authenticated();
                 }
-                Some(Self { stream: Stream::Tls(Box::new(stream)), term: None, peer, ..self })
+                Some(Self { stream: Stream::Tls(Box::new(stream)), registration: None, peer, ..self })
             }
             Err(error) => {
                 match refused {
-                    Some(Refused(refused)) => refused(&self.peer, &format!("its TLS handshake failed: {error}")),
+                    Some(HandshakeFailureHook(refused)) => {
+                        refused(&self.peer, &format!("its TLS handshake failed: {error}"))
+                    }
                     None => tracing::warn!(peer = ?self.peer.address(), %error, "TLS handshake failed"),
                 }
                 None
@@ -418,7 +430,7 @@ impl Guarded {
     }
 }
 
-impl Connected for Guarded {
+impl Connected for AcceptedConnection {
     type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Peer {
@@ -426,7 +438,7 @@ impl Connected for Guarded {
     }
 }
 
-impl AsyncRead for Guarded {
+impl AsyncRead for AcceptedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -439,7 +451,7 @@ impl AsyncRead for Guarded {
             self.unread.drain(..now);
             return Poll::Ready(Ok(()));
         }
-        if let Some((due, _)) = &mut self.greeting
+        if let Some((due, _)) = &mut self.preface
             && due.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Err(io::Error::new(
@@ -447,13 +459,13 @@ impl AsyncRead for Guarded {
                 "timed out waiting for the client's first bytes",
             )));
         }
-        if let Some(term) = &self.term {
+        if let Some(term) = &self.registration {
             term.check(context)?;
         }
         let before = buffer.filled().len();
         ready!(either!(&mut self.stream, stream => Pin::new(stream).poll_read(context, buffer)))?;
         let read = buffer.filled().len() - before;
-        self.greeting = match self.greeting.take() {
+        self.preface = match self.preface.take() {
             Some((due, missing)) if missing > read => Some((due, missing - read)),
             Some(_) | None => None,
         };
@@ -461,7 +473,7 @@ impl AsyncRead for Guarded {
     }
 }
 
-impl AsyncWrite for Guarded {
+impl AsyncWrite for AcceptedConnection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check_eviction(context)?;
         either!(&mut self.stream, stream => Pin::new(stream).poll_write(context, bytes))
@@ -499,19 +511,22 @@ mod tests {
 
     use super::{tokio_stream::Stream as _, *};
 
-    async fn incoming(connections: usize, greeting: Duration) -> (Incoming, SocketAddr) {
+    async fn incoming(connections: usize, handshake_timeout: Duration) -> (Incoming, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        (Incoming::new(listener, ConnectionLimits { connections, greeting }, &TlsContext::plaintext()), address)
+        (
+            Incoming::new(listener, ConnectionLimits { connections, handshake_timeout }, &TlsContext::plaintext()),
+            address,
+        )
     }
 
-    async fn next(incoming: &mut Incoming) -> Guarded {
+    async fn next(incoming: &mut Incoming) -> AcceptedConnection {
         poll_fn(|context| Pin::new(&mut *incoming).poll_next(context)).await.unwrap().unwrap()
     }
 
     #[tokio::test]
-    async fn who_is_too_many_is_closed_and_a_freed_place_is_taken_again() {
-        let (mut incoming, address) = incoming(1, GREETING_TIME).await;
+    async fn connections_over_the_limit_are_closed_and_a_freed_slot_is_reused() {
+        let (mut incoming, address) = incoming(1, HANDSHAKE_TIMEOUT).await;
         let mut clients = Vec::new();
         for _ in 0..3 {
             clients.push(TcpStream::connect(address).await.unwrap());
@@ -532,35 +547,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_idle_unauthenticated_connection_gives_way_to_a_new_one() {
-        let (mut incoming, address) = incoming(1, GREETING_TIME).await;
+    async fn a_new_connection_evicts_an_idle_unauthenticated_one() {
+        let (mut incoming, address) = incoming(1, HANDSHAKE_TIMEOUT).await;
         let mut idle = TcpStream::connect(address).await.unwrap();
-        idle.write_all(&[b'P'; GREETING_BYTES]).await.unwrap();
+        idle.write_all(&[b'P'; PREFACE_BYTES]).await.unwrap();
         let mut held = next(&mut incoming).await;
-        held.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
+        held.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         let waiting = tokio::spawn(async move { held.read_u8().await });
         let newcomer = TcpStream::connect(address).await.unwrap();
         let taken = next(&mut incoming).await;
-        assert_eq!(taken.peer().ends().map(|(remote, _)| remote), newcomer.local_addr().ok());
+        assert_eq!(taken.peer().socket_addresses().map(|(remote, _)| remote), newcomer.local_addr().ok());
         assert_eq!(waiting.await.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 
     #[tokio::test]
-    async fn who_does_not_greet_in_time_is_ended_and_who_does_is_not() {
+    async fn the_handshake_timeout_applies_only_until_the_preface_arrives() {
         let (mut incoming, address) = incoming(4, Duration::from_secs(60)).await;
         let mut slow = TcpStream::connect(address).await.unwrap();
-        slow.write_all(&[b'P'; GREETING_BYTES - 1]).await.unwrap();
+        slow.write_all(&[b'P'; PREFACE_BYTES - 1]).await.unwrap();
         let mut held = next(&mut incoming).await;
-        held.read_exact(&mut [0; GREETING_BYTES - 1]).await.unwrap();
+        held.read_exact(&mut [0; PREFACE_BYTES - 1]).await.unwrap();
         tokio::time::pause();
         let ended = held.read_to_end(&mut Vec::new()).await.unwrap_err();
         tokio::time::resume();
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
 
         let mut prompt = TcpStream::connect(address).await.unwrap();
-        prompt.write_all(&[b'P'; GREETING_BYTES]).await.unwrap();
+        prompt.write_all(&[b'P'; PREFACE_BYTES]).await.unwrap();
         let mut served = next(&mut incoming).await;
-        served.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
+        served.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         tokio::time::pause();
         let silent = tokio::time::timeout(Duration::from_secs(180), served.read(&mut [0; 1])).await;
         assert!(silent.is_err(), "a connection that greeted may be silent");

@@ -26,18 +26,18 @@ use super::{
     certificate_problem::{CertificateProblem, ProblemLog},
     endpoint::Endpoint,
     peer::Peer,
-    plain::{Carries, Plain, Registry, Term},
-    trust::{Expected, Trust},
+    plain::{PlaintextStream, Registration, Registry, Traffic},
+    trust::{ExpectedPeer, TrustStore},
 };
 use crate::{
-    certificate::{Leaf, Member, Part},
+    certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
     clock::wall_ms,
     tls::{self, TlsError},
 };
 
 /// The stage of a TLS migration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Encryption {
+pub enum TlsMode {
     /// Ports accept TLS and plaintext; outgoing connections are plaintext, since peers may not support TLS yet.
     Accept,
     /// Ports accept both; connections to other hosts use TLS.
@@ -46,9 +46,9 @@ pub enum Encryption {
     Require,
 }
 
-impl Encryption {
+impl TlsMode {
     /// Returns the spelling used in configuration files.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Accept => "accept",
             Self::Use => "use",
@@ -58,7 +58,7 @@ impl Encryption {
 }
 
 /// Protobuf conversions; `None` stands for a process without certificates.
-impl Encryption {
+impl TlsMode {
     /// Converts from the protobuf value.
     pub const fn from_message(encryption: pb::Encryption) -> Option<Self> {
         match encryption {
@@ -80,7 +80,7 @@ impl Encryption {
     }
 }
 
-impl FromStr for Encryption {
+impl FromStr for TlsMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -95,7 +95,7 @@ impl FromStr for Encryption {
 
 /// Whether blocks are encrypted on their way between hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum DataPlane {
+pub enum DataPlaneMode {
     /// TLS if the process has a certificate from the built-in CA, which builds without data-plane TLS never have.
     #[default]
     Auto,
@@ -108,7 +108,7 @@ pub enum DataPlane {
     Plain,
 }
 
-impl FromStr for DataPlane {
+impl FromStr for DataPlaneMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -124,12 +124,12 @@ impl FromStr for DataPlane {
 
 #[derive(Clone)]
 struct Identity {
-    encryption: Encryption,
-    trust: Arc<Trust>,
+    encryption: TlsMode,
+    trust: Arc<TrustStore>,
     /// `None` for a process that does not listen, such as the CLI.
     acceptor: Option<TlsAcceptor>,
     /// Uses TLS inside the host, too.
-    everywhere: bool,
+    uses_tls_locally: bool,
     /// Where the process's own certificate is; `None` for a process that does not listen.
     dir: Option<Arc<Path>>,
 }
@@ -144,7 +144,7 @@ enum ClientAuth {
 }
 
 struct Shared {
-    data_plane: DataPlane,
+    data_plane: DataPlaneMode,
     trusts_loopback: bool,
     /// `None` without certificates. Read when a connection opens, never for IO.
     identity: RwLock<Option<Identity>>,
@@ -163,14 +163,14 @@ pub struct TlsContext {
 
 impl fmt::Debug for TlsContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsContext").field("encryption", &self.encryption()).finish_non_exhaustive()
+        f.debug_struct("TlsContext").field("encryption", &self.mode()).finish_non_exhaustive()
     }
 }
 
 impl TlsContext {
     /// Creates a context without certificates. With `trusts_loopback`, root and this process's user need no credentials
     /// on loopback connections.
-    pub fn new(data_plane: DataPlane, trusts_loopback: bool) -> Self {
+    pub fn new(data_plane: DataPlaneMode, trusts_loopback: bool) -> Self {
         let (identity, plaintext, problems) = Default::default();
         let shared = Arc::new(Shared { data_plane, trusts_loopback, identity, plaintext, problems });
         Self { shared, client_auth: ClientAuth::ByMode }
@@ -178,7 +178,7 @@ impl TlsContext {
 
     /// Creates a context with the default settings, which uses plaintext until it is given certificates.
     pub fn plaintext() -> Self {
-        Self::new(DataPlane::Auto, true)
+        Self::new(DataPlaneMode::Auto, true)
     }
 
     /// Returns a clone whose channels present a certificate of the built-in CA even within the host. Otherwise the
@@ -199,10 +199,16 @@ impl TlsContext {
     ///
     /// # Errors
     /// When a file is missing or invalid.
-    pub fn install(&self, dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
-        let trust = Arc::new(Trust::new(Some(tls::certified_key(dir)?), tls::authority(dir)?)?);
-        let acceptor = acceptor_of(&trust).map_err(|source| TlsError::Pair { dir: dir.to_owned(), source })?;
-        self.set(Identity { encryption, trust, acceptor: Some(acceptor), everywhere: false, dir: Some(dir.into()) });
+    pub fn install(&self, dir: &Path, encryption: TlsMode) -> Result<(), TlsError> {
+        let trust = Arc::new(TrustStore::new(Some(tls::certified_key(dir)?), tls::load_cas(dir)?)?);
+        let acceptor = build_acceptor(&trust).map_err(|source| TlsError::KeyPair { dir: dir.to_owned(), source })?;
+        self.set(Identity {
+            encryption,
+            trust,
+            acceptor: Some(acceptor),
+            uses_tls_locally: false,
+            dir: Some(dir.into()),
+        });
         Ok(())
     }
 
@@ -212,32 +218,36 @@ impl TlsContext {
     /// # Errors
     /// When the CA file is missing or invalid.
     pub fn trust_ca(&self, dir: &Path) -> Result<(), TlsError> {
-        self.trust_ca_in_mode(dir, Encryption::Require)
+        self.trust_ca_in_mode(dir, TlsMode::Require)
     }
 
     /// Like [`trust_ca`](Self::trust_ca), for a client-only process that keeps running through a TLS migration.
     ///
     /// # Errors
     /// When the CA file is missing or invalid.
-    pub fn trust_ca_in_mode(&self, dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
-        let is_mdm =
-            |key: &CertifiedKey| key.cert.first().and_then(Member::of).is_some_and(|member| member.part == Part::Mdm);
+    pub fn trust_ca_in_mode(&self, dir: &Path, encryption: TlsMode) -> Result<(), TlsError> {
+        let is_mdm = |key: &CertifiedKey| {
+            key.cert
+                .first()
+                .and_then(ProcessIdentity::from_certificate)
+                .is_some_and(|member| member.role == ProcessRole::Mdm)
+        };
         // An expired certificate of a stopped MDM would fail every handshake, even for a user who is logged in.
         let leaf = crate::text_file::read_pem(&dir.join(tls::SERVER_CERTIFICATE))
             .ok()
-            .and_then(|chain| Leaf::from_pem(&chain));
+            .and_then(|chain| LeafCertificate::from_pem(&chain));
         let is_valid = leaf.is_some_and(|leaf| leaf.is_valid_at(wall_ms()));
         let key = tls::certified_key(dir).ok().filter(|key| is_valid && is_mdm(key));
-        let trust = Arc::new(Trust::new(key, tls::authority(dir)?)?);
-        self.set(Identity { encryption, trust, acceptor: None, everywhere: false, dir: None });
+        let trust = Arc::new(TrustStore::new(key, tls::load_cas(dir)?)?);
+        self.set(Identity { encryption, trust, acceptor: None, uses_tls_locally: false, dir: None });
         Ok(())
     }
 
     /// Trusts only the CA with this fingerprint, and uses TLS even within the host. For a process that is about to join
     /// and knows nothing else about the cluster.
     pub fn pin_ca(&self, ca: Fingerprint) {
-        let trust = Arc::new(Trust::pinned(ca));
-        self.set(Identity { encryption: Encryption::Require, trust, acceptor: None, everywhere: true, dir: None });
+        let trust = Arc::new(TrustStore::pinned(ca));
+        self.set(Identity { encryption: TlsMode::Require, trust, acceptor: None, uses_tls_locally: true, dir: None });
     }
 
     /// Reloads the certificate, key and CAs from `dir`. Existing connections stay open.
@@ -245,7 +255,7 @@ impl TlsContext {
     /// # Errors
     /// When a file is missing or invalid; the previous ones then remain in use.
     pub fn reload(&self, dir: &Path) -> Result<(), TlsError> {
-        let (key, roots) = (tls::certified_key(dir)?, tls::authority(dir)?);
+        let (key, roots) = (tls::certified_key(dir)?, tls::load_cas(dir)?);
         if let Some(identity) = self.current() {
             identity.trust.replace(Some(key), roots)?;
         }
@@ -258,13 +268,13 @@ impl TlsContext {
     }
 
     /// Returns the TLS mode, or `None` without certificates.
-    pub fn encryption(&self) -> Option<Encryption> {
+    pub fn mode(&self) -> Option<TlsMode> {
         self.current().map(|identity| identity.encryption)
     }
 
     /// Returns whether TLS is required with other hosts.
     pub fn is_required(&self) -> bool {
-        self.encryption() == Some(Encryption::Require)
+        self.mode() == Some(TlsMode::Require)
     }
 
     /// Returns whether root and this process's user need no credentials on loopback connections.
@@ -273,8 +283,8 @@ impl TlsContext {
     }
 
     /// Returns the identity in the certificate; `None` without a certificate or with an externally issued one.
-    pub fn member(&self) -> Option<Member> {
-        self.current()?.trust.own()
+    pub fn member(&self) -> Option<ProcessIdentity> {
+        self.current()?.trust.identity()
     }
 
     /// Returns the directory of the certificate that listeners present.
@@ -284,59 +294,59 @@ impl TlsContext {
 
     /// Returns the fingerprints of the CAs in the certificate chain. A peer that trusts any of them accepts it.
     pub fn issuer_fingerprints(&self) -> Vec<Fingerprint> {
-        let key = self.current().and_then(|identity| identity.trust.shows());
+        let key = self.current().and_then(|identity| identity.trust.certified_key());
         key.iter().flat_map(|key| key.cert.iter().skip(1)).map(|certificate| Fingerprint::of(certificate)).collect()
     }
 
     /// Returns why the latest connection to one of `addresses` failed, if a certificate was the cause.
     pub fn certificate_problem(&self, addresses: &[Endpoint]) -> Option<CertificateProblem> {
-        self.shared.problems.among(addresses)
+        self.shared.problems.find(addresses)
     }
 
     /// Returns a client configuration that presents the certificate and accepts any SDS of the cluster; `None` without
     /// a certificate, or before the TLS migration has reached `Use`.
     pub fn sds_client_config(&self) -> Option<ClientConfig> {
-        self.data_client()?.client_config(Expected::part(Part::Sds)).ok()
+        self.data_client()?.client_config(ExpectedPeer::role(ProcessRole::Sds)).ok()
     }
 
     /// Like [`sds_client_config`](Self::sds_client_config), but accepts only the SDS with this id.
     pub(super) fn data_client_config(&self, sds: SdsId, provider: Arc<CryptoProvider>) -> Option<ClientConfig> {
-        self.data_client()?.client_config_by(provider, Expected::exactly(Part::Sds, sds.get().into())).ok()
+        self.data_client()?.client_config_with(provider, ExpectedPeer::exactly(ProcessRole::Sds, sds.get().into())).ok()
     }
 
     /// Returns the data-plane server configuration, which requires a client certificate of the cluster; `None` without
     /// a certificate. The caller sets ALPN, and must reject plaintext from other hosts if TLS is required.
     pub(super) fn data_server_config(&self, provider: Arc<CryptoProvider>) -> Option<ServerConfig> {
         let identity = self.current()?;
-        identity.trust.shows()?;
-        identity.trust.server_config_by(provider, true).ok()
+        identity.trust.certified_key()?;
+        identity.trust.server_config_with(provider, true).ok()
     }
 
     /// Returns the TLS configuration for a new gRPC or HTTP connection to `address`, or `None` for plaintext.
-    pub(super) fn client_config_for(&self, address: &Endpoint, expected: Expected) -> Option<ClientConfig> {
+    pub(super) fn client_config_for(&self, address: &Endpoint, expected: ExpectedPeer) -> Option<ClientConfig> {
         let identity = self.current()?;
         if self.client_auth == ClientAuth::Never {
-            return Some(secured(&Arc::new(identity.trust.without_certificate()), expected));
+            return Some(build_client_config(&Arc::new(identity.trust.without_certificate()), expected));
         }
-        let uses_tls = identity.everywhere || (self.needs_tls(address) && identity.encryption >= Encryption::Use);
-        let must_present = self.client_auth == ClientAuth::Always && identity.trust.own().is_some();
-        (uses_tls || must_present).then(|| secured(&identity.trust, expected))
+        let uses_tls = identity.uses_tls_locally || (self.needs_tls(address) && identity.encryption >= TlsMode::Use);
+        let must_present = self.client_auth == ClientAuth::Always && identity.trust.identity().is_some();
+        (uses_tls || must_present).then(|| build_client_config(&identity.trust, expected))
     }
 
     pub(super) fn acceptor(&self) -> Option<TlsAcceptor> {
         self.current()?.acceptor
     }
 
-    pub(super) fn data_plane(&self) -> DataPlane {
+    pub(super) fn data_plane(&self) -> DataPlaneMode {
         self.shared.data_plane
     }
 
     /// Returns whether data connections to and from other hosts should use TLS.
     pub(super) fn secures_data(&self) -> bool {
         match self.shared.data_plane {
-            DataPlane::Auto => self.member().is_some(),
-            DataPlane::Tls | DataPlane::Integrity => true,
-            DataPlane::Plain => false,
+            DataPlaneMode::Auto => self.member().is_some(),
+            DataPlaneMode::Tls | DataPlaneMode::Integrity => true,
+            DataPlaneMode::Plain => false,
         }
     }
 
@@ -355,23 +365,23 @@ impl TlsContext {
     }
 
     /// Wraps a plaintext connection, so that it closes once TLS is required.
-    pub(super) fn track_plaintext(&self, stream: TcpStream, carries: Carries) -> Plain<TcpStream> {
-        let term = self.register_plaintext(stream.peer_addr().ok(), carries);
-        Plain::new(stream, term)
+    pub(super) fn track_plaintext(&self, stream: TcpStream, traffic: Traffic) -> PlaintextStream<TcpStream> {
+        let registration = self.register_plaintext(stream.peer_addr().ok(), traffic);
+        PlaintextStream::new(stream, registration)
     }
 
     /// Registers a plaintext connection whose owner checks for the forced closure itself.
-    pub(super) fn register_plaintext(&self, remote: Option<SocketAddr>, carries: Carries) -> Option<Term> {
-        self.shared.plaintext.register(remote, carries, |carries| self.forbids_plaintext(carries))
+    pub(super) fn register_plaintext(&self, remote: Option<SocketAddr>, traffic: Traffic) -> Option<Registration> {
+        self.shared.plaintext.register(remote, traffic, |traffic| self.forbids_plaintext(traffic))
     }
 
-    fn forbids_plaintext(&self, carries: Carries) -> bool {
-        self.is_required() && (carries == Carries::Requests || self.secures_data())
+    fn forbids_plaintext(&self, traffic: Traffic) -> bool {
+        self.is_required() && (traffic == Traffic::Requests || self.secures_data())
     }
 
-    fn data_client(&self) -> Option<Arc<Trust>> {
-        let identity = self.current().filter(|identity| identity.encryption >= Encryption::Use)?;
-        identity.trust.shows().map(|_| identity.trust)
+    fn data_client(&self) -> Option<Arc<TrustStore>> {
+        let identity = self.current().filter(|identity| identity.encryption >= TlsMode::Use)?;
+        identity.trust.certified_key().map(|_| identity.trust)
     }
 
     fn current(&self) -> Option<Identity> {
@@ -380,11 +390,11 @@ impl TlsContext {
 
     fn set(&self, identity: Identity) {
         *self.shared.identity.write().unwrap_or_else(PoisonError::into_inner) = Some(identity);
-        self.shared.plaintext.close(|carries| self.forbids_plaintext(carries));
+        self.shared.plaintext.close(|traffic| self.forbids_plaintext(traffic));
     }
 }
 
-fn acceptor_of(trust: &Arc<Trust>) -> Result<TlsAcceptor, rustls::Error> {
+fn build_acceptor(trust: &Arc<TrustStore>) -> Result<TlsAcceptor, rustls::Error> {
     let mut server = trust.server_config(false)?;
     // gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so a client that
     // offers both (curl, Prometheus, a kubelet) must get that; gRPC clients offer h2 alone.
@@ -392,6 +402,6 @@ fn acceptor_of(trust: &Arc<Trust>) -> Result<TlsAcceptor, rustls::Error> {
     Ok(TlsAcceptor::from(Arc::new(server)))
 }
 
-fn secured(trust: &Arc<Trust>, expected: Expected) -> ClientConfig {
+fn build_client_config(trust: &Arc<TrustStore>, expected: ExpectedPeer) -> ClientConfig {
     trust.client_config(expected).expect("the ring provider supports TLS 1.3")
 }

@@ -19,8 +19,8 @@ use rustls::{
     },
 };
 
-const NUMBER: CipherSuite = CipherSuite::Unknown(0xff01);
-const TAG: usize = 16;
+const SUITE_ID: CipherSuite = CipherSuite::Unknown(0xff01);
+const TAG_BYTES: usize = 16;
 
 /// Returns the integrity-only suite.
 ///
@@ -31,7 +31,7 @@ pub(super) fn suite() -> SupportedCipherSuite {
         let like = TLS13_CHACHA20_POLY1305_SHA256.tls13().expect("the base suite is a TLS 1.3 suite");
         Tls13CipherSuite {
             common: CipherSuiteCommon {
-                suite: NUMBER,
+                suite: SUITE_ID,
                 hash_provider: like.common.hash_provider,
                 confidentiality_limit: like.common.confidentiality_limit,
             },
@@ -47,11 +47,11 @@ struct Integrity;
 
 impl Tls13AeadAlgorithm for Integrity {
     fn encrypter(&self, key: AeadKey, iv: Iv) -> Box<dyn MessageEncrypter> {
-        Box::new(Records::new(&key, iv))
+        Box::new(RecordProtection::new(&key, iv))
     }
 
     fn decrypter(&self, key: AeadKey, iv: Iv) -> Box<dyn MessageDecrypter> {
-        Box::new(Records::new(&key, iv))
+        Box::new(RecordProtection::new(&key, iv))
     }
 
     fn key_len(&self) -> usize {
@@ -64,12 +64,12 @@ impl Tls13AeadAlgorithm for Integrity {
 }
 
 /// One direction of a connection.
-struct Records {
+struct RecordProtection {
     key: LessSafeKey,
     iv: Iv,
 }
 
-impl Records {
+impl RecordProtection {
     fn new(key: &AeadKey, iv: Iv) -> Self {
         let key = UnboundKey::new(&CHACHA20_POLY1305, key.as_ref()).expect("the key has `key_len` bytes");
         Self { key: LessSafeKey::new(key), iv }
@@ -81,7 +81,7 @@ impl Records {
     }
 }
 
-impl MessageEncrypter for Records {
+impl MessageEncrypter for RecordProtection {
     fn encrypt(&mut self, message: OutboundPlainMessage<'_>, record: u64) -> Result<OutboundOpaqueMessage, Error> {
         let mut payload = PrefixedPayload::with_capacity(self.encrypted_payload_len(message.payload.len()));
         payload.extend_from_chunks(&message.payload);
@@ -92,17 +92,19 @@ impl MessageEncrypter for Records {
     }
 
     fn encrypted_payload_len(&self, length: usize) -> usize {
-        length + 1 + TAG
+        length + 1 + TAG_BYTES
     }
 }
 
-impl MessageDecrypter for Records {
+impl MessageDecrypter for RecordProtection {
     fn decrypt<'a>(
         &mut self,
         mut message: InboundOpaqueMessage<'a>,
         record: u64,
     ) -> Result<InboundPlainMessage<'a>, Error> {
-        let Some((content, tag)) = message.payload.split_last_chunk::<TAG>() else { return Err(Error::DecryptError) };
+        let Some((content, tag)) = message.payload.split_last_chunk::<TAG_BYTES>() else {
+            return Err(Error::DecryptError);
+        };
         let (length, tag) = (content.len(), Tag::from(*tag));
         self.key
             .open_in_place_separate_tag(self.nonce(record), Aad::from(content), tag, &mut [], 0..)
@@ -149,7 +151,7 @@ mod tests {
         while client.is_handshaking() || server.is_handshaking() {
             let mut sent = Vec::new();
             client.write_tls(&mut sent).unwrap();
-            takes(&mut server, &sent).unwrap();
+            receive(&mut server, &sent).unwrap();
             sent.clear();
             server.write_tls(&mut sent).unwrap();
             client.read_tls(&mut &*sent).unwrap();
@@ -158,12 +160,12 @@ mod tests {
         (client, server)
     }
 
-    fn takes(server: &mut ServerConnection, sent: &[u8]) -> Result<usize, Error> {
+    fn receive(server: &mut ServerConnection, sent: &[u8]) -> Result<usize, Error> {
         server.read_tls(&mut &*sent).unwrap();
         server.process_new_packets().map(|state| state.plaintext_bytes_to_read())
     }
 
-    fn sends(client: &mut ClientConnection) -> Vec<u8> {
+    fn send(client: &mut ClientConnection) -> Vec<u8> {
         let mut sent = Vec::new();
         client.writer().write_all(BLOCK).unwrap();
         client.write_tls(&mut sent).unwrap();
@@ -171,37 +173,37 @@ mod tests {
     }
 
     #[test]
-    fn blocks_can_be_read_on_their_way_and_not_changed() {
+    fn records_are_readable_but_tampering_is_detected() {
         let (mut client, mut server) = connected(true, true);
-        let sent = sends(&mut client);
+        let sent = send(&mut client);
         assert!(sent.windows(BLOCK.len()).any(|window| window == BLOCK), "in plain text");
-        assert_eq!(takes(&mut server, &sent), Ok(BLOCK.len()));
+        assert_eq!(receive(&mut server, &sent), Ok(BLOCK.len()));
         for byte in 5..sent.len() {
             let (mut client, mut server) = connected(true, true);
-            let mut sent = sends(&mut client);
+            let mut sent = send(&mut client);
             sent[byte] ^= 1;
-            assert_eq!(takes(&mut server, &sent), Err(Error::DecryptError), "byte {byte}");
+            assert_eq!(receive(&mut server, &sent), Err(Error::DecryptError), "byte {byte}");
         }
     }
 
     #[test]
-    fn no_record_is_left_out_or_played_again() {
+    fn dropped_and_replayed_records_are_detected() {
         let (mut client, mut server) = connected(true, true);
-        sends(&mut client);
-        assert_eq!(takes(&mut server, &sends(&mut client)), Err(Error::DecryptError));
+        send(&mut client);
+        assert_eq!(receive(&mut server, &send(&mut client)), Err(Error::DecryptError));
         let (mut client, mut server) = connected(true, true);
-        let sent = sends(&mut client);
-        takes(&mut server, &sent).unwrap();
-        assert_eq!(takes(&mut server, &sent), Err(Error::DecryptError));
+        let sent = send(&mut client);
+        receive(&mut server, &sent).unwrap();
+        assert_eq!(receive(&mut server, &sent), Err(Error::DecryptError));
     }
 
     #[test]
-    fn who_does_not_know_it_encrypts() {
+    fn a_peer_without_the_suite_gets_full_encryption() {
         for (client_knows, server_knows) in [(true, false), (false, true)] {
             let (mut client, mut server) = connected(client_knows, server_knows);
-            let sent = sends(&mut client);
+            let sent = send(&mut client);
             assert!(!sent.windows(BLOCK.len()).any(|window| window == BLOCK));
-            assert_eq!(takes(&mut server, &sent), Ok(BLOCK.len()));
+            assert_eq!(receive(&mut server, &sent), Ok(BLOCK.len()));
         }
     }
 }

@@ -11,14 +11,14 @@ use super::{
 };
 
 /// Connection limit of a control or management port, used only by operators, consoles, probes and the MDM.
-const FEW: usize = 512;
+const DEFAULT_MAX_CONNECTIONS: usize = 512;
 
 /// Failure to bind a port.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// The address is already in use.
     #[error("{plane} port {endpoint} is taken; stop the process that has it or configure another port")]
-    Taken {
+    InUse {
         /// What the port is for.
         plane: &'static str,
         /// The listen address.
@@ -45,7 +45,7 @@ pub async fn listen(plane: &'static str, endpoint: &Endpoint) -> Result<TcpListe
     TcpListener::bind(endpoint.to_string()).await.map_err(|source| {
         let endpoint = endpoint.clone();
         match source.kind() {
-            io::ErrorKind::AddrInUse => ListenError::Taken { plane, endpoint },
+            io::ErrorKind::AddrInUse => ListenError::InUse { plane, endpoint },
             _ => ListenError::Failed { plane, endpoint, source },
         }
     })
@@ -53,11 +53,11 @@ pub async fn listen(plane: &'static str, endpoint: &Endpoint) -> Result<TcpListe
 
 /// Wraps a listener for tonic's server, with the default limits of a low-traffic port.
 pub fn incoming(listener: TcpListener, tls: &TlsContext) -> Incoming {
-    incoming_within(listener, ConnectionLimits::of(FEW), tls)
+    incoming_with_limits(listener, ConnectionLimits::new(DEFAULT_MAX_CONNECTIONS), tls)
 }
 
 /// Wraps a listener for tonic's server, with the given limits.
-pub fn incoming_within(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Incoming {
+pub fn incoming_with_limits(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Incoming {
     Incoming::new(listener, limits, tls)
 }
 
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_taken_port_is_named() {
+    async fn the_error_names_a_port_that_is_in_use() {
         let first = listen("data", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", first.local_addr().unwrap().port());
         let error = listen("data", &endpoint).await.unwrap_err();

@@ -11,13 +11,13 @@ use tokio_util::either::Either;
 use super::{
     endpoint::{Endpoint, server_name},
     identity::TlsContext,
-    trust::Expected,
+    trust::ExpectedPeer,
 };
 
 /// The metrics of a process with thousands of volumes fit.
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_BYTES: u64 = 16 << 20;
 /// Our own pages send four.
-const MOST_HEADERS: usize = 32;
+const MAX_HEADERS: usize = 32;
 
 /// Returns the HTTP status and the body. The caller limits the time.
 ///
@@ -25,7 +25,7 @@ const MOST_HEADERS: usize = 32;
 /// When the process cannot be reached, or does not answer with HTTP.
 pub async fn fetch_page(endpoint: &Endpoint, path: &str, tls: &TlsContext) -> io::Result<(u16, Vec<u8>)> {
     let stream = endpoint.connect().await?;
-    let mut stream = match tls.client_config_for(endpoint, Expected::ANYONE) {
+    let mut stream = match tls.client_config_for(endpoint, ExpectedPeer::ANYONE) {
         None => Either::Left(stream),
         Some(config) => {
             Either::Right(TlsConnector::from(Arc::new(config)).connect(server_name(endpoint)?, stream).await?)
@@ -34,8 +34,8 @@ pub async fn fetch_page(endpoint: &Endpoint, path: &str, tls: &TlsContext) -> io
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n").as_bytes()).await?;
     stream.flush().await?;
     let mut answer = Vec::new();
-    stream.take(MOST_BYTES).read_to_end(&mut answer).await?;
-    let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
+    stream.take(MAX_BYTES).read_to_end(&mut answer).await?;
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut head = httparse::Response::new(&mut headers);
     match (head.parse(&answer), head.code) {
         (Ok(httparse::Status::Complete(length)), Some(status)) => Ok((status, answer[length..].to_vec())),

@@ -22,26 +22,26 @@ use rustix::{
 };
 use rustls::pki_types::CertificateDer;
 
-use super::slots::Ticket;
-use crate::certificate::{Member, Part};
+use super::slots::SlotHandle;
+use crate::certificate::{ProcessIdentity, ProcessRole};
 
 /// Netlink's header, `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 /// `struct inet_diag_req_v2`.
 const REQUEST_BYTES: usize = 56;
 /// Where `idiag_uid` is in the answer's `struct inet_diag_msg`.
-const OWNER_AT: usize = HEADER_BYTES + 64;
+const UID_OFFSET: usize = HEADER_BYTES + 64;
 /// Offset of `idiag_inode`.
-const INODE_AT: usize = HEADER_BYTES + 68;
+const INODE_OFFSET: usize = HEADER_BYTES + 68;
 /// Offset of `idiag_state`.
-const STATE_AT: usize = HEADER_BYTES + 1;
+const STATE_OFFSET: usize = HEADER_BYTES + 1;
 const TCP_LISTEN: u8 = 10;
 /// `SOCK_DIAG_BY_FAMILY`, for the request and for its answer.
-const BY_FAMILY: u16 = 20;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
 /// Netlink receive timeout. The kernel replies immediately, but a client request is blocked meanwhile.
-const PATIENCE: std::time::Duration = std::time::Duration::from_millis(200);
+const NETLINK_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// The two ends of a connection.
 #[derive(Clone, Debug)]
@@ -53,13 +53,13 @@ pub struct Peer {
     /// Root and this process's user count as authenticated on loopback.
     trusts_loopback: bool,
     /// The peer presented a certificate signed by the cluster's CA.
-    certified: bool,
+    has_certificate: bool,
     /// The identity in that certificate.
-    member: Option<Member>,
+    member: Option<ProcessIdentity>,
     /// The peer uses plaintext although TLS is required.
-    in_the_open: bool,
+    is_forbidden_plaintext: bool,
     /// The connection's slot at its listener.
-    ticket: Option<Ticket>,
+    ticket: Option<SlotHandle>,
 }
 
 impl Peer {
@@ -70,9 +70,9 @@ impl Peer {
             local,
             owner: Arc::default(),
             trusts_loopback: false,
-            certified: false,
+            has_certificate: false,
             member: None,
-            in_the_open: false,
+            is_forbidden_plaintext: false,
             ticket: None,
         }
     }
@@ -84,7 +84,7 @@ impl Peer {
     }
 
     #[must_use]
-    pub(super) fn with_ticket(self, ticket: Ticket) -> Self {
+    pub(super) fn with_ticket(self, ticket: SlotHandle) -> Self {
         Self { ticket: Some(ticket), ..self }
     }
 
@@ -97,43 +97,44 @@ impl Peer {
 
     /// Records the peer's certificate, which must already be verified.
     #[must_use]
-    pub fn certified(mut self, certificate: Option<&CertificateDer<'_>>) -> Self {
-        self.certified = certificate.is_some();
-        self.member = certificate.and_then(Member::of);
+    pub fn with_certificate(mut self, certificate: Option<&CertificateDer<'_>>) -> Self {
+        self.has_certificate = certificate.is_some();
+        self.member = certificate.and_then(ProcessIdentity::from_certificate);
         self
     }
 
     /// Marks the peer as using plaintext although TLS is required.
     #[must_use]
-    pub(super) const fn in_the_open(mut self) -> Self {
-        self.in_the_open = true;
+    pub(super) const fn with_forbidden_plaintext(mut self) -> Self {
+        self.is_forbidden_plaintext = true;
         self
     }
 
     /// Returns whether the peer uses plaintext although TLS is required. All its requests must be refused with that
     /// reason.
-    pub const fn is_in_the_open(&self) -> bool {
-        self.in_the_open
+    pub const fn is_forbidden_plaintext(&self) -> bool {
+        self.is_forbidden_plaintext
     }
 
     /// Returns the identity in the peer's certificate, if the built-in CA issued it.
-    pub const fn member(&self) -> Option<&Member> {
+    pub const fn member(&self) -> Option<&ProcessIdentity> {
         self.member.as_ref()
     }
 
     /// Returns whether the peer is a cluster process: it has a cluster certificate or is a trusted local user.
-    pub fn is_of_the_cluster(&self) -> bool {
-        self.certified || self.is_our_own()
+    pub fn is_cluster_process(&self) -> bool {
+        self.has_certificate || self.is_trusted_local_user()
     }
 
     /// Returns whether the peer may report a browser's address for a login. An SDS or SDC may not, or it could evade
     /// login throttling. A console may use the certificate of a co-located MDM.
     pub fn may_be_a_console(&self) -> bool {
-        self.is_of_the_cluster() && self.member.is_none_or(|member| matches!(member.part, Part::Mdm | Part::Mgmt))
+        self.is_cluster_process()
+            && self.member.is_none_or(|member| matches!(member.role, ProcessRole::Mdm | ProcessRole::Mgmt))
     }
 
     /// The caller's end and ours.
-    pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+    pub fn socket_addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
         self.remote.zip(self.local)
     }
 
@@ -143,15 +144,16 @@ impl Peer {
     }
 
     /// Whether the other end is authenticated as root or as this process's user, on this host.
-    pub fn is_our_own(&self) -> bool {
+    pub fn is_trusted_local_user(&self) -> bool {
         self.trusts_loopback && self.is_local_owner()
     }
 
     /// Whether root or this process's user holds the other end, whether or not that counts as authentication.
     pub(super) fn is_local_owner(&self) -> bool {
         let owner = *self.owner.get_or_init(|| {
-            let (remote, local) = self.ends().filter(|(remote, _)| remote.ip().to_canonical().is_loopback())?;
-            owner_of(remote, local)
+            let (remote, local) =
+                self.socket_addresses().filter(|(remote, _)| remote.ip().to_canonical().is_loopback())?;
+            socket_owner(remote, local)
                 .inspect_err(|error| tracing::warn!(%remote, %error, "cannot determine the user of a local connection"))
                 .ok()
                 .flatten()
@@ -161,14 +163,14 @@ impl Peer {
 }
 
 /// The user whose process has the socket with the address `of` that is connected to `to`. `None` if no process has it.
-fn owner_of(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+fn socket_owner(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     // Some containers lack `sock_diag`. `/proc/net/tcp` always exists, but is slow with many connections.
-    ask_kernel(of, to).or_else(|_| search_table(of, to))
+    owner_from_netlink(of, to).or_else(|_| owner_from_procfs(of, to))
 }
 
-fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+fn owner_from_netlink(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
-    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(PATIENCE))?;
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(NETLINK_TIMEOUT))?;
     sendto(&socket, &request(of, to), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut answer = [0; 512];
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
@@ -176,12 +178,12 @@ fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     // Any other message type is an error, such as "no such socket".
     let kind = answer.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
     let word = |at: usize| answer.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
-    let (Some(BY_FAMILY), Some(owner), Some(inode)) = (kind, word(OWNER_AT), word(INODE_AT)) else {
+    let (Some(SOCK_DIAG_BY_FAMILY), Some(owner), Some(inode)) = (kind, word(UID_OFFSET), word(INODE_OFFSET)) else {
         return Err(io::ErrorKind::NotFound.into());
     };
     // If the connection is gone, the kernel's lookup falls back to a listener on the same port, which may be another
     // user's.
-    Ok((inode != 0 && answer[STATE_AT] != TCP_LISTEN).then_some(owner))
+    Ok((inode != 0 && answer[STATE_OFFSET] != TCP_LISTEN).then_some(owner))
 }
 
 /// Builds a `sock_diag` request for the socket with these two addresses.
@@ -190,7 +192,7 @@ fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let family = if of.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let mut bytes = Vec::with_capacity(HEADER_BYTES + REQUEST_BYTES);
     bytes.extend(u32::try_from(HEADER_BYTES + REQUEST_BYTES).unwrap_or_default().to_ne_bytes());
-    bytes.extend(BY_FAMILY.to_ne_bytes());
+    bytes.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     bytes.extend(NLM_F_REQUEST.to_ne_bytes());
     bytes.extend([0; 8]);
     bytes.extend([u8::try_from(family.as_raw()).unwrap_or_default(), IPPROTO_TCP, 0, 0]);
@@ -214,25 +216,25 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-fn search_table(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+fn owner_from_procfs(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     // A kernel without IPv6 lacks the second table.
-    let ipv6 = || owner_in(&fs::read_to_string("/proc/net/tcp6").ok()?, of, to);
-    Ok(owner_in(&fs::read_to_string("/proc/net/tcp")?, of, to).or_else(ipv6))
+    let ipv6 = || parse_owner(&fs::read_to_string("/proc/net/tcp6").ok()?, of, to);
+    Ok(parse_owner(&fs::read_to_string("/proc/net/tcp")?, of, to).or_else(ipv6))
 }
 
 /// Finds the socket's uid in the contents of `/proc/net/tcp` or `/proc/net/tcp6`.
-fn owner_in(table: &str, of: SocketAddr, to: SocketAddr) -> Option<u32> {
+fn parse_owner(table: &str, of: SocketAddr, to: SocketAddr) -> Option<u32> {
     let wanted = (canonical(of), canonical(to));
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
-        let ends = (address(fields.next()?)?, address(fields.next()?)?);
+        let ends = (parse_address(fields.next()?)?, parse_address(fields.next()?)?);
         let (owner, inode) = (fields.nth(4)?, fields.nth(1)?);
         if ends == wanted && inode != "0" { owner.parse().ok() } else { None }
     })
 }
 
 /// Parses an address like `0100007F:1F41`: native-endian 32-bit words, then the port.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
     let words = (0..host.len()).step_by(8).map(|at| u32::from_str_radix(host.get(at..at + 8)?, 16).ok());
@@ -259,15 +261,15 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_of_the_other_end_is_known_both_ways() {
+    fn netlink_and_procfs_both_report_the_socket_owner() {
         for host in ["127.0.0.1", "::1"] {
             let (ours, _theirs) = connected(host);
             let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
             let us = process::geteuid().as_raw();
-            assert_eq!(search_table(remote, local).unwrap(), Some(us), "{host}, by the table");
-            assert_eq!(owner_of(remote, local).unwrap(), Some(us), "{host}");
-            assert!(Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_our_own());
-            assert!(!Peer::new(Some(remote), Some(local)).is_our_own(), "without loopback trust");
+            assert_eq!(owner_from_procfs(remote, local).unwrap(), Some(us), "{host}, by the table");
+            assert_eq!(socket_owner(remote, local).unwrap(), Some(us), "{host}");
+            assert!(Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_trusted_local_user());
+            assert!(!Peer::new(Some(remote), Some(local)).is_trusted_local_user(), "without loopback trust");
         }
     }
 
@@ -277,8 +279,8 @@ mod tests {
             let (ours, theirs) = connected(host);
             let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
             drop(theirs);
-            assert_eq!(search_table(remote, local).unwrap(), None, "{host}, by the table");
-            assert!(!Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_our_own(), "{host}");
+            assert_eq!(owner_from_procfs(remote, local).unwrap(), None, "{host}, by the table");
+            assert!(!Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_trusted_local_user(), "{host}");
         }
     }
 
@@ -286,16 +288,18 @@ mod tests {
     fn a_listener_on_the_port_of_a_vanished_peer_is_not_that_peer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         assert!(
-            !Peer::new(listener.local_addr().ok(), "127.0.0.1:1".parse().ok()).trusting_loopback(true).is_our_own()
+            !Peer::new(listener.local_addr().ok(), "127.0.0.1:1".parse().ok())
+                .trusting_loopback(true)
+                .is_trusted_local_user()
         );
     }
 
     #[test]
-    fn who_is_not_on_this_host_or_not_there_is_nobody() {
+    fn a_remote_or_missing_peer_is_not_a_trusted_local_user() {
         let local = "127.0.0.1:1".parse().ok();
-        assert!(!Peer::new("192.0.2.1:1".parse().ok(), local).trusting_loopback(true).is_our_own());
-        assert!(!Peer::new("127.0.0.1:1".parse().ok(), local).trusting_loopback(true).is_our_own());
-        assert!(!Peer::new(None, local).trusting_loopback(true).is_our_own());
+        assert!(!Peer::new("192.0.2.1:1".parse().ok(), local).trusting_loopback(true).is_trusted_local_user());
+        assert!(!Peer::new("127.0.0.1:1".parse().ok(), local).trusting_loopback(true).is_trusted_local_user());
+        assert!(!Peer::new(None, local).trusting_loopback(true).is_trusted_local_user());
     }
 
     #[test]
@@ -303,8 +307,8 @@ mod tests {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
                      0: 0100007F:1F41 0100007F:C350 01 00000000:00000000 00:00000000 00000000  1000        0 42 1\n";
         let (one, other) = ("127.0.0.1:8001".parse().unwrap(), "127.0.0.1:50000".parse().unwrap());
-        assert_eq!(owner_in(table, one, other), Some(1_000));
-        assert_eq!(owner_in(table, other, one), None, "that is the other end");
-        assert_eq!(owner_in("garbage\n0: x y z", one, other), None);
+        assert_eq!(parse_owner(table, one, other), Some(1_000));
+        assert_eq!(parse_owner(table, other, one), None, "that is the other end");
+        assert_eq!(parse_owner("garbage\n0: x y z", one, other), None);
     }
 }

@@ -29,22 +29,22 @@ use tokio::{
 
 /// The kind of traffic on a connection. Block data may stay plaintext where control requests may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Carries {
+pub(super) enum Traffic {
     Requests,
     Blocks,
 }
 
 #[derive(Debug)]
-struct Bell {
-    carries: Carries,
-    rung: AtomicBool,
+struct CloseSignal {
+    traffic: Traffic,
+    is_raised: AtomicBool,
     reader: AtomicWaker,
 }
 
-impl Bell {
-    fn ring_if(&self, is_forbidden: impl Fn(Carries) -> bool) {
-        if is_forbidden(self.carries) {
-            self.rung.store(true, Ordering::Release);
+impl CloseSignal {
+    fn raise_if(&self, is_forbidden: impl Fn(Traffic) -> bool) {
+        if is_forbidden(self.traffic) {
+            self.is_raised.store(true, Ordering::Release);
             self.reader.wake();
         }
     }
@@ -56,7 +56,7 @@ pub(super) struct Registry(Arc<Mutex<Connections>>);
 
 #[derive(Default, Debug)]
 struct Connections {
-    open: BTreeMap<u64, Arc<Bell>>,
+    open: BTreeMap<u64, Arc<CloseSignal>>,
     next_number: u64,
 }
 
@@ -65,25 +65,25 @@ impl Registry {
     pub(super) fn register(
         &self,
         remote: Option<SocketAddr>,
-        carries: Carries,
-        is_forbidden: impl Fn(Carries) -> bool,
-    ) -> Option<Term> {
+        traffic: Traffic,
+        is_forbidden: impl Fn(Traffic) -> bool,
+    ) -> Option<Registration> {
         // The kernel delivers nothing from another host with a loopback address.
         remote.filter(|remote| !remote.ip().to_canonical().is_loopback())?;
-        let bell = Arc::new(Bell { carries, rung: AtomicBool::new(false), reader: AtomicWaker::new() });
+        let signal = Arc::new(CloseSignal { traffic, is_raised: AtomicBool::new(false), reader: AtomicWaker::new() });
         let mut connections = self.lock();
         let number = connections.next_number;
         connections.next_number += 1;
-        connections.open.insert(number, Arc::clone(&bell));
+        connections.open.insert(number, Arc::clone(&signal));
         drop(connections);
         // Check after registering, so that a concurrent migration to TLS is never missed.
-        bell.ring_if(is_forbidden);
-        Some(Term { registry: self.clone(), number, bell })
+        signal.raise_if(is_forbidden);
+        Some(Registration { registry: self.clone(), number, signal })
     }
 
     /// Closes the connections whose kind of traffic must no longer be plaintext.
-    pub(super) fn close(&self, is_forbidden: impl Fn(Carries) -> bool) {
-        self.lock().open.values().for_each(|bell| bell.ring_if(&is_forbidden));
+    pub(super) fn close(&self, is_forbidden: impl Fn(Traffic) -> bool) {
+        self.lock().open.values().for_each(|signal| signal.raise_if(&is_forbidden));
     }
 
     fn lock(&self) -> MutexGuard<'_, Connections> {
@@ -93,21 +93,21 @@ impl Registry {
 
 /// A plaintext connection's entry in the registry, removed on drop.
 #[derive(Debug)]
-pub(super) struct Term {
+pub(super) struct Registration {
     registry: Registry,
     number: u64,
-    bell: Arc<Bell>,
+    signal: Arc<CloseSignal>,
 }
 
-impl Term {
+impl Registration {
     /// Fails if the connection must close; otherwise registers the reader to be woken when it must.
     pub(super) fn check(&self, context: &Context<'_>) -> io::Result<()> {
-        self.bell.reader.register(context.waker());
-        self.is_running()
+        self.signal.reader.register(context.waker());
+        self.check_open()
     }
 
-    fn is_running(&self) -> io::Result<()> {
-        if self.bell.rung.load(Ordering::Acquire) {
+    fn check_open(&self) -> io::Result<()> {
+        if self.signal.is_raised.load(Ordering::Acquire) {
             return Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
                 "plaintext connection closed: TLS is now required between hosts",
@@ -117,7 +117,7 @@ impl Term {
     }
 }
 
-impl Drop for Term {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.registry.lock().open.remove(&self.number);
     }
@@ -125,49 +125,49 @@ impl Drop for Term {
 
 /// A plaintext connection, or its read half.
 #[derive(Debug)]
-pub struct Plain<S> {
+pub struct PlaintextStream<S> {
     stream: S,
-    term: Option<Term>,
+    registration: Option<Registration>,
 }
 
-impl Plain<TcpStream> {
-    pub(super) const fn new(stream: TcpStream, term: Option<Term>) -> Self {
-        Self { stream, term }
+impl PlaintextStream<TcpStream> {
+    pub(super) const fn new(stream: TcpStream, registration: Option<Registration>) -> Self {
+        Self { stream, registration }
     }
 
     pub(super) fn get_ref(&self) -> &TcpStream {
         &self.stream
     }
 
-    pub(super) fn into_parts(self) -> (TcpStream, Option<Term>) {
-        (self.stream, self.term)
+    pub(super) fn into_parts(self) -> (TcpStream, Option<Registration>) {
+        (self.stream, self.registration)
     }
 
     /// Splits the connection. Only the read half detects a forced closure; its owner must close the write half.
-    pub(super) fn into_split(self) -> (Plain<OwnedReadHalf>, OwnedWriteHalf) {
+    pub(super) fn into_split(self) -> (PlaintextStream<OwnedReadHalf>, OwnedWriteHalf) {
         let (reader, writer) = self.stream.into_split();
-        (Plain { stream: reader, term: self.term }, writer)
+        (PlaintextStream { stream: reader, registration: self.registration }, writer)
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Plain<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PlaintextStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(term) = &self.term {
-            term.is_running()?;
+        if let Some(registration) = &self.registration {
+            registration.check_open()?;
         }
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if let (Poll::Pending, Some(term)) = (&read, &self.term) {
-            term.check(context)?;
+        if let (Poll::Pending, Some(registration)) = (&read, &self.registration) {
+            registration.check(context)?;
         }
         read
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Plain<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PlaintextStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }

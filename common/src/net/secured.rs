@@ -20,11 +20,11 @@ use tonic::{
 };
 
 use super::{
-    certificate_problem::Observed,
+    certificate_problem::ObservedConnector,
     endpoint::{CONNECT_TIMEOUT, Endpoint, server_name},
     identity::TlsContext,
-    plain::{Carries, Plain},
-    trust::Expected,
+    plain::{PlaintextStream, Traffic},
+    trust::ExpectedPeer,
 };
 
 /// HTTP/2 pings find a peer that vanished without a FIN.
@@ -34,11 +34,11 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 impl Endpoint {
     /// Returns a gRPC channel to any process of the cluster. It connects on first use and again after each loss.
     pub fn channel(&self, tls: &TlsContext) -> Channel {
-        self.channel_to(Expected::ANYONE, tls)
+        self.channel_to(ExpectedPeer::ANYONE, tls)
     }
 
     /// Like [`Endpoint::channel`], but the server's certificate must match `expected`.
-    pub fn channel_to(&self, expected: Expected, tls: &TlsContext) -> Channel {
+    pub fn channel_to(&self, expected: ExpectedPeer, tls: &TlsContext) -> Channel {
         let endpoint = self.http().unwrap_or_else(|error| {
             tracing::error!(endpoint = %self, %error, "invalid gRPC address");
             transport::Endpoint::from_static("http://0.0.0.0:0")
@@ -56,23 +56,23 @@ impl Endpoint {
 pub fn connect_lazy(
     endpoint: &transport::Endpoint,
     address: &Endpoint,
-    expected: Expected,
+    expected: ExpectedPeer,
     tls: &TlsContext,
 ) -> Channel {
     let connector = Connector { address: address.clone(), expected, tls: tls.clone() };
     let problems = tls.problems().clone();
-    endpoint.connect_with_connector_lazy(Observed { connector, address: address.clone(), problems })
+    endpoint.connect_with_connector_lazy(ObservedConnector { connector, address: address.clone(), problems })
 }
 
 #[derive(Clone)]
 struct Connector {
     address: Endpoint,
-    expected: Expected,
+    expected: ExpectedPeer,
     tls: TlsContext,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Either<Plain<TcpStream>, TlsStream<TcpStream>>>;
+    type Response = TokioIo<Either<PlaintextStream<TcpStream>, TlsStream<TcpStream>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -87,7 +87,7 @@ impl Service<Uri> for Connector {
             let stream = address.connect().await?;
             stream.set_nodelay(true)?;
             let Some(mut config) = config else {
-                return Ok(TokioIo::new(Either::Left(tls.track_plaintext(stream, Carries::Requests))));
+                return Ok(TokioIo::new(Either::Left(tls.track_plaintext(stream, Traffic::Requests))));
             };
             config.alpn_protocols = vec![b"h2".to_vec()];
             let connector = TlsConnector::from(Arc::new(config));

@@ -27,19 +27,19 @@ const DESCRIPTOR_SHARE: u64 = 4;
 
 /// The slots of one listener. Clones share them.
 #[derive(Clone)]
-pub struct Slots(Arc<Mutex<Table>>);
+pub struct ConnectionSlots(Arc<Mutex<Table>>);
 
 /// One connection's slot, released on drop.
 #[derive(Debug)]
-pub struct Slot {
-    ticket: Ticket,
+pub struct ConnectionSlot {
+    ticket: SlotHandle,
     eviction: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-/// A handle to a [`Slot`] that does not keep it taken.
+/// A handle to a [`ConnectionSlot`] that does not keep it taken.
 #[derive(Clone, Debug)]
-pub(super) struct Ticket {
-    slots: Slots,
+pub(super) struct SlotHandle {
+    slots: ConnectionSlots,
     source: IpAddr,
     number: u64,
     /// Cancelled, under the table's lock, when the slot is evicted or released.
@@ -63,7 +63,7 @@ struct Table {
 /// A source's number of unauthenticated connections, the oldest of them, and the source.
 type Rank = (usize, Reverse<u64>, IpAddr);
 
-impl Slots {
+impl ConnectionSlots {
     /// For at most `max_open` connections.
     pub fn new(max_open: usize) -> Self {
         let share = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max / DESCRIPTOR_SHARE).ok());
@@ -80,7 +80,7 @@ impl Slots {
     }
 
     /// Takes a slot, by eviction if necessary. `None` if authenticated connections hold all of them.
-    pub fn take(&self, source: IpAddr) -> Option<Slot> {
+    pub fn acquire(&self, source: IpAddr) -> Option<ConnectionSlot> {
         let mut table = self.table();
         if table.is_full() {
             let &(_, Reverse(oldest), busiest) = table.ranking.last()?;
@@ -92,8 +92,8 @@ impl Slots {
         table.open += 1;
         table.update(source, |connections| connections.insert(number, ended.clone()));
         let eviction = Box::pin(ended.clone().cancelled_owned());
-        Some(Slot {
-            ticket: Ticket { slots: self.clone(), source, number, ended, authenticated: Arc::default() },
+        Some(ConnectionSlot {
+            ticket: SlotHandle { slots: self.clone(), source, number, ended, authenticated: Arc::default() },
             eviction,
         })
     }
@@ -103,13 +103,13 @@ impl Slots {
     }
 }
 
-impl fmt::Debug for Slots {
+impl fmt::Debug for ConnectionSlots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Slots").finish_non_exhaustive()
     }
 }
 
-impl Slot {
+impl ConnectionSlot {
     /// Completes when the slot is evicted or released. The holder must then close the connection.
     pub fn ended(&self) -> WaitForCancellationFutureOwned {
         self.ticket.ended.clone().cancelled_owned()
@@ -120,14 +120,14 @@ impl Slot {
         !self.ticket.authenticated.load(Ordering::Relaxed) && self.eviction.as_mut().poll(context).is_ready()
     }
 
-    pub(super) fn ticket(&self) -> Ticket {
+    pub(super) fn ticket(&self) -> SlotHandle {
         self.ticket.clone()
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let Ticket { slots, source, number, ended, .. } = &self.ticket;
+        let SlotHandle { slots, source, number, ended, .. } = &self.ticket;
         let mut table = slots.table();
         if !ended.is_cancelled() {
             ended.cancel();
@@ -137,7 +137,7 @@ impl Drop for Slot {
     }
 }
 
-impl Ticket {
+impl SlotHandle {
     /// Has no effect on a slot that was evicted already.
     pub(super) fn mark_authenticated(&self) {
         // Servers call this for every request, so the usual case takes no lock.
@@ -182,17 +182,17 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn take(slots: &Slots, host: u8) -> Slot {
-        slots.take([192, 0, 2, host].into()).unwrap()
+    fn take(slots: &ConnectionSlots, host: u8) -> ConnectionSlot {
+        slots.acquire([192, 0, 2, host].into()).unwrap()
     }
 
-    fn evicted<const N: usize>(slots: [&Slot; N]) -> [bool; N] {
+    fn evicted<const N: usize>(slots: [&ConnectionSlot; N]) -> [bool; N] {
         slots.map(|slot| slot.ticket.ended.is_cancelled())
     }
 
     #[test]
     fn a_flood_evicts_its_own_connections() {
-        let slots = Slots::with_limits(4, 4);
+        let slots = ConnectionSlots::with_limits(4, 4);
         let admin = take(&slots, 1);
         let flood: Vec<_> = (0..100).map(|_| take(&slots, 2)).collect();
         assert_eq!(evicted([&admin, &flood[0], &flood[96], &flood[97], &flood[99]]), [false, true, true, false, false]);
@@ -203,14 +203,14 @@ mod tests {
 
     #[test]
     fn among_equal_sources_the_oldest_connection_is_evicted() {
-        let slots = Slots::with_limits(3, 3);
+        let slots = ConnectionSlots::with_limits(3, 3);
         let taken = [2, 1, 3, 4].map(|host| take(&slots, host));
         assert_eq!(evicted(taken.each_ref()), [true, false, false, false]);
     }
 
     #[test]
     fn authenticated_connections_are_never_evicted() {
-        let slots = Slots::with_limits(2, 2);
+        let slots = ConnectionSlots::with_limits(2, 2);
         let (first, second) = (take(&slots, 1), take(&slots, 1));
         first.ticket.mark_authenticated();
         let third = take(&slots, 1);
@@ -219,14 +219,14 @@ mod tests {
         assert!(!second.ticket.authenticated.load(Ordering::Relaxed), "too late");
         third.ticket.mark_authenticated();
         drop(second);
-        assert!(slots.take([192, 0, 2, 1].into()).is_none());
+        assert!(slots.acquire([192, 0, 2, 1].into()).is_none());
         drop(first);
         assert!(!slots.is_full());
     }
 
     #[test]
     fn the_descriptor_share_limits_only_unauthenticated_connections() {
-        let slots = Slots::with_limits(10, 1);
+        let slots = ConnectionSlots::with_limits(10, 1);
         let known = take(&slots, 1);
         known.ticket.mark_authenticated();
         let (older, newer) = (take(&slots, 1), take(&slots, 1));

@@ -1,7 +1,7 @@
 //! This process's certificate and its verification of peers. The certificate and CAs can be replaced at run time: each
 //! handshake reads the current ones.
 //!
-//! A certificate from the built-in CA is verified by the [`Member`] it names, at any address. Other certificates are
+//! A certificate from the built-in CA is verified by the [`ProcessIdentity`] it names, at any address. Other certificates are
 //! verified by host name or IP address.
 
 use std::{
@@ -29,37 +29,37 @@ use rustls::{
     version::TLS13,
 };
 
-use crate::certificate::{Member, Part, names_unknown_member};
+use crate::certificate::{ProcessIdentity, ProcessRole, has_unknown_identity};
 
-/// The identity that a server must have. A certificate without a [`Member`] is verified by address instead.
+/// The identity that a server must have. A certificate without a [`ProcessIdentity`] is verified by address instead.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Expected {
-    part: Option<Part>,
+pub struct ExpectedPeer {
+    role: Option<ProcessRole>,
     id: Option<u64>,
 }
 
-impl Expected {
+impl ExpectedPeer {
     /// Any process of the cluster.
-    pub const ANYONE: Self = Self { part: None, id: None };
+    pub const ANYONE: Self = Self { role: None, id: None };
 
     /// Any process with this role.
-    pub const fn part(part: Part) -> Self {
-        Self { part: Some(part), id: None }
+    pub const fn role(part: ProcessRole) -> Self {
+        Self { role: Some(part), id: None }
     }
 
     /// Only the process with this role and id.
-    pub const fn exactly(part: Part, id: u64) -> Self {
-        Self { part: Some(part), id: Some(id) }
+    pub const fn exactly(part: ProcessRole, id: u64) -> Self {
+        Self { role: Some(part), id: Some(id) }
     }
 
-    fn takes(self, member: &Member) -> bool {
-        self.part.is_none_or(|part| part == member.part) && self.id.is_none_or(|id| id == member.id)
+    fn matches(self, member: &ProcessIdentity) -> bool {
+        self.role.is_none_or(|part| part == member.role) && self.id.is_none_or(|id| id == member.id)
     }
 }
 
-impl fmt::Display for Expected {
+impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.part, self.id) {
+        match (self.role, self.id) {
             (Some(part), Some(id)) => write!(f, "{part} {id} of this cluster"),
             (Some(part), None) => write!(f, "an {part} of this cluster"),
             (None, _) => f.write_str("a process of this cluster"),
@@ -70,44 +70,44 @@ impl fmt::Display for Expected {
 /// A valid certificate that names an unexpected process.
 #[derive(Clone, thiserror::Error)]
 #[error("the peer is {found}, expected {expected}")]
-struct WrongMember {
-    found: Member,
-    expected: Expected,
+struct UnexpectedPeer {
+    found: ProcessIdentity,
+    expected: ExpectedPeer,
 }
 
 /// rustls reports this error through `Debug`.
-impl fmt::Debug for WrongMember {
+impl fmt::Debug for UnexpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
 #[derive(Clone, Debug)]
-struct Held {
+struct KeyMaterial {
     /// `None` for a client without a certificate, such as the CLI.
     key: Option<Arc<CertifiedKey>>,
     /// The identity in this process's certificate.
-    own: Option<Member>,
-    trusted: Trusted,
+    identity: Option<ProcessIdentity>,
+    anchors: TrustAnchors,
 }
 
 /// This process's trust anchors.
 #[derive(Clone, Debug)]
-enum Trusted {
+enum TrustAnchors {
     /// Trusts certificates signed by these CAs.
-    Authorities { roots: Arc<RootCertStore>, clients: Arc<dyn ClientCertVerifier> },
+    Cas { roots: Arc<RootCertStore>, clients: Arc<dyn ClientCertVerifier> },
     /// Trusts chains signed by the CA with this fingerprint; used while joining a cluster.
     Pinned(Fingerprint),
 }
 
-impl Trusted {
+impl TrustAnchors {
     /// The roots by which a chain is verified.
-    fn roots(&self, between: &[CertificateDer<'_>]) -> Result<Arc<RootCertStore>, Error> {
+    fn roots(&self, intermediates: &[CertificateDer<'_>]) -> Result<Arc<RootCertStore>, Error> {
         match self {
-            Self::Authorities { roots, .. } => Ok(Arc::clone(roots)),
+            Self::Cas { roots, .. } => Ok(Arc::clone(roots)),
             Self::Pinned(pinned) => {
                 let mut roots = RootCertStore::empty();
-                let signer = between.iter().find(|certificate| Fingerprint::of(certificate) == *pinned);
+                let signer = intermediates.iter().find(|certificate| Fingerprint::of(certificate) == *pinned);
                 let signer = signer.ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
                 roots.add(signer.clone().into_owned())?;
                 Ok(Arc::new(roots))
@@ -118,61 +118,64 @@ impl Trusted {
 
 /// The certificate, key and CAs of this process.
 #[derive(Debug)]
-pub(super) struct Trust {
+pub(super) struct TrustStore {
     provider: Arc<CryptoProvider>,
-    held: RwLock<Held>,
+    material: RwLock<KeyMaterial>,
 }
 
-impl Trust {
+impl TrustStore {
     /// Presents `key` and trusts `roots`.
     pub(super) fn new(key: Option<CertifiedKey>, roots: RootCertStore) -> Result<Self, VerifierBuilderError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let held = RwLock::new(Held::new(key, roots, &provider)?);
-        Ok(Self { provider, held })
+        let material = RwLock::new(KeyMaterial::new(key, roots, &provider)?);
+        Ok(Self { provider, material })
     }
 
     /// Presents no certificate and trusts only the CA with this fingerprint.
     pub(super) fn pinned(authority: Fingerprint) -> Self {
-        let held = Held { key: None, own: None, trusted: Trusted::Pinned(authority) };
-        Self { provider: Arc::new(rustls::crypto::ring::default_provider()), held: RwLock::new(held) }
+        let held = KeyMaterial { key: None, identity: None, anchors: TrustAnchors::Pinned(authority) };
+        Self { provider: Arc::new(rustls::crypto::ring::default_provider()), material: RwLock::new(held) }
     }
 
     /// Replaces the certificate and CAs for new connections.
     pub(super) fn replace(&self, key: Option<CertifiedKey>, roots: RootCertStore) -> Result<(), VerifierBuilderError> {
-        let held = Held::new(key, roots, &self.provider)?;
-        *self.held.write().unwrap_or_else(PoisonError::into_inner) = held;
+        let held = KeyMaterial::new(key, roots, &self.provider)?;
+        *self.material.write().unwrap_or_else(PoisonError::into_inner) = held;
         Ok(())
     }
 
     /// A copy that trusts the same CAs and presents no certificate.
     pub(super) fn without_certificate(&self) -> Self {
-        Self { provider: Arc::clone(&self.provider), held: RwLock::new(Held { key: None, ..self.held() }) }
+        Self {
+            provider: Arc::clone(&self.provider),
+            material: RwLock::new(KeyMaterial { key: None, ..self.material() }),
+        }
     }
 
-    pub(super) fn shows(&self) -> Option<Arc<CertifiedKey>> {
-        self.held().key
+    pub(super) fn certified_key(&self) -> Option<Arc<CertifiedKey>> {
+        self.material().key
     }
 
     /// Returns the identity in this process's certificate.
-    pub(super) fn own(&self) -> Option<Member> {
-        self.held().own
+    pub(super) fn identity(&self) -> Option<ProcessIdentity> {
+        self.material().identity
     }
 
     /// Returns a server configuration that requests a client certificate, and requires one if `mandatory`. An invalid
     /// certificate is always rejected.
     pub(super) fn server_config(self: &Arc<Self>, mandatory: bool) -> Result<ServerConfig, Error> {
-        self.server_config_by(Arc::clone(&self.provider), mandatory)
+        self.server_config_with(Arc::clone(&self.provider), mandatory)
     }
 
     /// Like `server_config`, with the cipher suites of `provider`.
-    pub(super) fn server_config_by(
+    pub(super) fn server_config_with(
         self: &Arc<Self>,
         provider: Arc<CryptoProvider>,
         mandatory: bool,
     ) -> Result<ServerConfig, Error> {
         let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-        let clients = Arc::new(Clients { trust: Arc::clone(self), mandatory });
-        let shown = Arc::new(Shown(Arc::clone(self)));
+        let clients = Arc::new(ClientVerifier { trust: Arc::clone(self), mandatory });
+        let shown = Arc::new(CertificateResolver(Arc::clone(self)));
         let mut config = builder.with_client_cert_verifier(clients).with_cert_resolver(shown);
         // Disable resumption, which would let a client outlive its certificate.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -181,36 +184,36 @@ impl Trust {
     }
 
     /// Returns a client configuration that accepts only an `expected` server.
-    pub(super) fn client_config(self: &Arc<Self>, expected: Expected) -> Result<ClientConfig, Error> {
-        self.client_config_by(Arc::clone(&self.provider), expected)
+    pub(super) fn client_config(self: &Arc<Self>, expected: ExpectedPeer) -> Result<ClientConfig, Error> {
+        self.client_config_with(Arc::clone(&self.provider), expected)
     }
 
     /// Like `client_config`, with the cipher suites of `provider`.
-    pub(super) fn client_config_by(
+    pub(super) fn client_config_with(
         self: &Arc<Self>,
         provider: Arc<CryptoProvider>,
-        expected: Expected,
+        expected: ExpectedPeer,
     ) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-        let servers = Arc::new(Servers { trust: Arc::clone(self), expected });
+        let servers = Arc::new(ServerVerifier { trust: Arc::clone(self), expected });
         let builder = builder.dangerous().with_custom_certificate_verifier(servers);
-        let mut config = builder.with_client_cert_resolver(Arc::new(Shown(Arc::clone(self))));
+        let mut config = builder.with_client_cert_resolver(Arc::new(CertificateResolver(Arc::clone(self))));
         config.resumption = Resumption::disabled();
         Ok(config)
     }
 
-    fn held(&self) -> Held {
-        self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn material(&self) -> KeyMaterial {
+        self.material.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns whether `member` belongs to this cluster. A valid signature is not enough if the CA was copied to
     /// another cluster.
-    fn is_ours(&self, member: &Member) -> bool {
-        self.own().is_none_or(|own| own.cluster == member.cluster)
+    fn is_same_cluster(&self, member: &ProcessIdentity) -> bool {
+        self.identity().is_none_or(|own| own.cluster == member.cluster)
     }
 }
 
-impl Held {
+impl KeyMaterial {
     fn new(
         key: Option<CertifiedKey>,
         roots: RootCertStore,
@@ -218,31 +221,31 @@ impl Held {
     ) -> Result<Self, VerifierBuilderError> {
         let roots = Arc::new(roots);
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider)).build()?;
-        let own = key.as_ref().and_then(|key| Member::of(key.cert.first()?));
-        Ok(Self { key: key.map(Arc::new), own, trusted: Trusted::Authorities { roots, clients } })
+        let identity = key.as_ref().and_then(|key| ProcessIdentity::from_certificate(key.cert.first()?));
+        Ok(Self { key: key.map(Arc::new), identity, anchors: TrustAnchors::Cas { roots, clients } })
     }
 }
 
-fn refuse(found: Member, expected: Expected) -> Error {
-    CertificateError::Other(OtherError(Arc::new(WrongMember { found, expected }))).into()
+fn unexpected_peer(found: ProcessIdentity, expected: ExpectedPeer) -> Error {
+    CertificateError::Other(OtherError(Arc::new(UnexpectedPeer { found, expected }))).into()
 }
 
 #[derive(Debug)]
-struct Shown(Arc<Trust>);
+struct CertificateResolver(Arc<TrustStore>);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.shows()
+        self.0.certified_key()
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for CertificateResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.0.shows()
+        self.0.certified_key()
     }
 
     fn has_certs(&self) -> bool {
-        self.0.shows().is_some()
+        self.0.certified_key().is_some()
     }
 }
 
@@ -276,12 +279,12 @@ macro_rules! signatures {
 
 /// Verifies client certificates.
 #[derive(Debug)]
-struct Clients {
-    trust: Arc<Trust>,
+struct ClientVerifier {
+    trust: Arc<TrustStore>,
     mandatory: bool,
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.mandatory
     }
@@ -294,16 +297,16 @@ impl ClientCertVerifier for Clients {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Trusted::Authorities { clients, .. } = self.trust.held().trusted else {
+        let TrustAnchors::Cas { clients, .. } = self.trust.material().anchors else {
             return Err(Error::General("this process accepts no connections until it has joined a cluster".to_owned()));
         };
-        let verified = clients.verify_client_cert(certificate, between, now)?;
-        match Member::of(certificate) {
-            Some(member) if !self.trust.is_ours(&member) => Err(refuse(member, Expected::ANYONE)),
-            None if names_unknown_member(certificate) => Err(CertificateError::InvalidPurpose.into()),
+        let verified = clients.verify_client_cert(certificate, intermediates, now)?;
+        match ProcessIdentity::from_certificate(certificate) {
+            Some(member) if !self.trust.is_same_cluster(&member) => Err(unexpected_peer(member, ExpectedPeer::ANYONE)),
+            None if has_unknown_identity(certificate) => Err(CertificateError::InvalidPurpose.into()),
             Some(_) | None => Ok(verified),
         }
     }
@@ -313,29 +316,30 @@ impl ClientCertVerifier for Clients {
 
 /// Verifies server certificates.
 #[derive(Debug)]
-struct Servers {
-    trust: Arc<Trust>,
-    expected: Expected,
+struct ServerVerifier {
+    trust: Arc<TrustStore>,
+    expected: ExpectedPeer,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         address: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (parsed, roots) = (ParsedCertificate::try_from(certificate)?, self.trust.held().trusted.roots(between)?);
+        let (parsed, roots) =
+            (ParsedCertificate::try_from(certificate)?, self.trust.material().anchors.roots(intermediates)?);
         let algorithms = self.trust.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, between, now, algorithms)?;
-        match Member::of(certificate) {
-            Some(member) if !self.trust.is_ours(&member) || !self.expected.takes(&member) => {
-                return Err(refuse(member, self.expected));
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)?;
+        match ProcessIdentity::from_certificate(certificate) {
+            Some(member) if !self.trust.is_same_cluster(&member) || !self.expected.matches(&member) => {
+                return Err(unexpected_peer(member, self.expected));
             }
             Some(_) => {}
-            None if names_unknown_member(certificate) => return Err(CertificateError::InvalidPurpose.into()),
+            None if has_unknown_identity(certificate) => return Err(CertificateError::InvalidPurpose.into()),
             None => verify_server_name(&parsed, address)?,
         }
         Ok(ServerCertVerified::assertion())
@@ -357,11 +361,11 @@ mod tests {
         let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(authority.der().clone()).unwrap();
-        let trust = Arc::new(Trust::new(None, roots).unwrap());
+        let trust = Arc::new(TrustStore::new(None, roots).unwrap());
         let verdicts = |certificate: rcgen::Certificate| {
             let (address, now) = (ServerName::try_from("host").unwrap(), UnixTime::now());
-            let clients = Clients { trust: Arc::clone(&trust), mandatory: true };
-            let servers = Servers { trust: Arc::clone(&trust), expected: Expected::ANYONE };
+            let clients = ClientVerifier { trust: Arc::clone(&trust), mandatory: true };
+            let servers = ServerVerifier { trust: Arc::clone(&trust), expected: ExpectedPeer::ANYONE };
             [
                 clients.verify_client_cert(certificate.der(), &[], now).map(drop),
                 servers.verify_server_cert(certificate.der(), &[], &address, &[], now).map(drop),

@@ -23,17 +23,17 @@ use tracing::warn;
 pub use takeover::Takeover;
 
 use crate::{
-    mdm::{MdmClient, MdmError, Patience},
+    mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, Port},
 };
 
 /// Timeout for one attempt.
-const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
+const ATTEMPT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 /// Delay between attempts. Up to half as much is added as jitter, because all components of a cluster may start
 /// together.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Maximum length of a component's name, the same as the MDM's limit.
-const MOST_NAME_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 63;
 
 /// A registration failure that retrying cannot fix.
 #[derive(Debug, thiserror::Error)]
@@ -99,11 +99,11 @@ pub async fn register(
             let request = RegisterRequest { request: Some(id), ..request.clone() };
             async move { DiscoveryClient::new(connection).register(request).await }
         };
-        let why = match client.write(PATIENCE, call).await {
+        let why = match client.write(ATTEMPT_TIMEOUT, call).await {
             Ok(reply) if reply.cluster_generation >= generation.0 => return accept(client, cluster, reply),
-            Ok(reply) => older(reply.cluster_generation, generation),
+            Ok(reply) => older_generation_message(reply.cluster_generation, generation),
             Err(error) => {
-                if let Some(final_error) = judge(cluster, &error) {
+                if let Some(final_error) = permanent_error(cluster, &error) {
                     return Err(final_error);
                 }
                 error.to_string()
@@ -114,12 +114,12 @@ pub async fn register(
             warn!(error = why, "cannot register with the MDM yet; retrying");
             told = why;
         }
-        let jitter = rand::rng().random_range(Duration::ZERO..PAUSE / 2);
-        tokio::time::sleep(PAUSE + jitter).await;
+        let jitter = rand::rng().random_range(Duration::ZERO..RETRY_DELAY / 2);
+        tokio::time::sleep(RETRY_DELAY + jitter).await;
     }
 }
 
-fn older(theirs: u64, ours: ClusterGeneration) -> String {
+fn older_generation_message(theirs: u64, ours: ClusterGeneration) -> String {
     format!(
         "the MDMs have cluster generation {theirs}, but this process has seen generation {ours}, created by a \
              restore from backup; stop the old MDMs, or list the restored ones in `mdm`"
@@ -140,7 +140,7 @@ fn accept(client: &MdmClient, ours: Option<ClusterId>, reply: RegisterReply) -> 
 }
 
 /// Returns the permanent error that an MDM error amounts to; `None` if retrying may help.
-fn judge(cluster: Option<ClusterId>, error: &MdmError) -> Option<RegistrationError> {
+fn permanent_error(cluster: Option<ClusterId>, error: &MdmError) -> Option<RegistrationError> {
     let why = error.to_string();
     match error.reason()? {
         Reason::WrongCluster => {
@@ -179,21 +179,21 @@ fn judge(cluster: Option<ClusterId>, error: &MdmError) -> Option<RegistrationErr
 /// digit.
 pub fn is_legal_name(name: &str) -> bool {
     let legal = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    name.len() <= MOST_NAME_BYTES && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(legal)
+    name.len() <= MAX_NAME_BYTES && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(legal)
 }
 
 /// Quotes a name for a message, without control characters and truncated to the maximum name length.
 pub fn quoted(name: &str) -> String {
-    let shown: String = name.chars().filter(|c| !c.is_control()).take(MOST_NAME_BYTES).collect();
+    let shown: String = name.chars().filter(|c| !c.is_control()).take(MAX_NAME_BYTES).collect();
     format!("\"{shown}\"")
 }
 
 /// Returns the address to advertise for a port. If the configured port number is 0, it is replaced by the one that the
 /// OS chose.
-pub fn reachable_at(port: &Port, listener: &TcpListener) -> Endpoint {
-    match port.told.port() {
-        0 => Endpoint::new(port.told.host(), listener.local_addr().map_or(0, |address| address.port())),
-        _ => port.told.clone(),
+pub fn advertised_address(port: &Port, listener: &TcpListener) -> Endpoint {
+    match port.advertised.port() {
+        0 => Endpoint::new(port.advertised.host(), listener.local_addr().map_or(0, |address| address.port())),
+        _ => port.advertised.clone(),
     }
 }
 
@@ -249,7 +249,7 @@ mod tests {
         let mdm = FakeMdm(Arc::new(Mutex::new(answers)), Arc::default());
         let listener = net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
         let port = Endpoint::new("127.0.0.1", 0).into();
-        let endpoint = reachable_at(&port, &listener);
+        let endpoint = advertised_address(&port, &listener);
         let serving = tonic::transport::Server::builder()
             .add_service(SessionsServer::new(mdm.clone()))
             .add_service(DiscoveryServer::new(mdm.clone()));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_change_is_waited_for() {
+    async fn transient_errors_are_retried() {
         let answers = vec![refusal(Reason::NotFound), refusal(Reason::NotFound), welcome()];
         let (outcome, asked) = registering(None, answers).await;
         assert_eq!(outcome.unwrap().reply.id, 7);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_no_waiting_cures_is_an_error() {
+    async fn permanent_errors_end_the_registration() {
         let ours = ClusterId::from_bytes([1; 16]);
         let (other, asked) = registering(Some(ours), vec![welcome()]).await;
         assert!(matches!(other, Err(RegistrationError::OtherCluster { ours: named, .. }) if named == ours));

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_waits_hears_the_first_word() {
+    async fn waiters_get_the_first_reason() {
         let takeover = Takeover::default();
         assert_eq!(takeover.why(), None);
         let waiting = tokio::spawn({

@@ -17,13 +17,13 @@ pub mod trace;
 use std::time::Duration;
 
 use export::{Exporter, Exports};
-pub use resource::{CLUSTER, INSTANCE, describe};
+pub use resource::{CLUSTER, INSTANCE, set_attribute};
 use settings::Settings;
 
 /// How long the exporter may take to flush when a daemon exits.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flush timeout for a CLI command, whose user is waiting.
-const LAST_WORDS_OF_COMMAND: Duration = Duration::from_millis(500);
+const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the instrument tables that every process has.
 pub fn tables() -> [metrics::Table; 4] {
@@ -35,7 +35,7 @@ pub fn tables() -> [metrics::Table; 4] {
 #[must_use = "dropping the guard stops the telemetry export"]
 pub struct Telemetry {
     exporter: Option<Exporter>,
-    last_words: Duration,
+    flush_timeout: Duration,
 }
 
 /// Starts logging, process metrics, and the exports that the environment configures. `service` names the process, such
@@ -43,32 +43,32 @@ pub struct Telemetry {
 ///
 /// `PFLEX_LOG` is the log filter (default `info`), and `PFLEX_LOG_FORMAT=json` selects JSON lines.
 pub fn start(service: &str) -> Telemetry {
-    resource::begin(service);
-    process::begin();
+    resource::init(service);
+    process::register();
     let settings = Settings::from_environment();
     let exports = Exports::new(&settings);
     logs::start(exports.records.as_ref().map(|(_, queue)| queue.clone()));
-    for complaint in &settings.complaints {
+    for complaint in &settings.warnings {
         tracing::warn!("telemetry: {complaint}");
     }
-    Telemetry { exporter: export(&settings, exports), last_words: LAST_WORDS }
+    Telemetry { exporter: export(&settings, exports), flush_timeout: FLUSH_TIMEOUT }
 }
 
 /// Starts telemetry for a CLI command, which has no log and is too short-lived for metrics: only its trace is exported.
 pub fn start_command(service: &str) -> Telemetry {
     let settings = Settings { metrics: None, logs: None, ..Settings::from_environment() };
-    if !settings.is_silent() {
-        resource::begin(service);
+    if !settings.has_no_collector() {
+        resource::init(service);
     }
-    Telemetry { exporter: export(&settings, Exports::new(&settings)), last_words: LAST_WORDS_OF_COMMAND }
+    Telemetry { exporter: export(&settings, Exports::new(&settings)), flush_timeout: COMMAND_FLUSH_TIMEOUT }
 }
 
 fn export(settings: &Settings, exports: Exports) -> Option<Exporter> {
-    if settings.is_silent() {
+    if settings.has_no_collector() {
         return None;
     }
     if let Some((_, spans)) = &exports.spans {
-        trace::begin(trace::Sink { spans: spans.clone(), sampler: settings.sampler, slow: settings.slow });
+        trace::install(trace::Sink { spans: spans.clone(), sampler: settings.sampler, slow: settings.slow });
     }
     exports.start().map_err(|error| tracing::error!("telemetry export is disabled: {error}")).ok()
 }
@@ -76,7 +76,7 @@ fn export(settings: &Settings, exports: Exports) -> Option<Exporter> {
 impl Drop for Telemetry {
     fn drop(&mut self) {
         if let Some(exporter) = self.exporter.take() {
-            exporter.end(self.last_words);
+            exporter.shut_down(self.flush_timeout);
         }
     }
 }

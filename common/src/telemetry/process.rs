@@ -26,7 +26,7 @@ crate::instruments! {
 }
 
 /// Registers the observer of the process metrics, once.
-pub(super) fn begin() {
+pub(super) fn register() {
     static OBSERVER: OnceLock<Observer> = OnceLock::new();
     OBSERVER.get_or_init(|| {
         let started = Instant::now();

@@ -18,17 +18,17 @@ const NODE: &str = "host.name";
 /// Name and value, sorted by name.
 pub(super) type Attributes = Vec<(String, String)>;
 
-static KNOWN: Mutex<Attributes> = Mutex::new(Vec::new());
+static ATTRIBUTES: Mutex<Attributes> = Mutex::new(Vec::new());
 
 /// Sets a resource attribute. Values from the environment (`OTEL_RESOURCE_ATTRIBUTES`, `OTEL_SERVICE_NAME`) take
 /// precedence.
-pub fn describe(name: &str, value: impl ToString) {
-    set(&mut KNOWN.lock().unwrap_or_else(PoisonError::into_inner), name, value.to_string());
+pub fn set_attribute(name: &str, value: impl ToString) {
+    set(&mut ATTRIBUTES.lock().unwrap_or_else(PoisonError::into_inner), name, value.to_string());
 }
 
 /// Returns the current resource attributes.
 pub(super) fn attributes() -> Attributes {
-    let mut attributes = KNOWN.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut attributes = ATTRIBUTES.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let given = std::env::var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
     for (name, value) in parse(&given) {
         set(&mut attributes, &name, value);
@@ -40,12 +40,12 @@ pub(super) fn attributes() -> Attributes {
 }
 
 /// Sets the attributes that are known at startup: service name, version and host name.
-pub(super) fn begin(service: &str) {
-    describe(SERVICE, service);
-    describe(VERSION, env!("CARGO_PKG_VERSION"));
+pub(super) fn init(service: &str) {
+    set_attribute(SERVICE, service);
+    set_attribute(VERSION, env!("CARGO_PKG_VERSION"));
     let node = host::name();
     if !node.is_empty() {
-        describe(NODE, node);
+        set_attribute(NODE, node);
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_word_replaces_an_earlier_one() {
+    fn a_later_value_replaces_an_earlier_one() {
         let mut attributes = Vec::new();
         for (name, value) in [("b", "1"), ("a", "2"), ("b", "3")] {
             set(&mut attributes, name, value.to_owned());

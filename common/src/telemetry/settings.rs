@@ -52,7 +52,7 @@ pub(super) struct Collector {
     pub(super) timeout: Duration,
     pub(super) gzip: bool,
     /// The CA file that verifies the collector's certificate; the system's CA bundle if `None`.
-    pub(super) authority: Option<PathBuf>,
+    pub(super) ca_file: Option<PathBuf>,
     /// The client certificate and key files, for mutual TLS.
     pub(super) identity: Option<(PathBuf, PathBuf)>,
 }
@@ -65,7 +65,7 @@ pub(super) struct Batching {
     /// Maximum number of items per message.
     pub(super) batch: usize,
     /// Maximum wait before a partial batch is sent.
-    pub(super) every: Duration,
+    pub(super) interval: Duration,
 }
 
 /// All telemetry settings.
@@ -76,12 +76,12 @@ pub(super) struct Settings {
     pub(super) logs: Option<Collector>,
     pub(super) spans: Batching,
     pub(super) records: Batching,
-    pub(super) metrics_every: Duration,
+    pub(super) metrics_interval: Duration,
     pub(super) sampler: Sampler,
     /// Spans that take at least this long are exported even if not sampled.
     pub(super) slow: Duration,
     /// Warnings about invalid settings, to be logged.
-    pub(super) complaints: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl Settings {
@@ -92,22 +92,22 @@ impl Settings {
 
     /// Reads the settings, looking up each variable by name with `variable`.
     pub(super) fn read(variable: &dyn Fn(&str) -> Option<String>) -> Self {
-        let mut reader = Reader { variable, complaints: Vec::new() };
+        let mut reader = Reader { variable, warnings: Vec::new() };
         Self {
             traces: reader.collector(Signal::Traces),
             metrics: reader.collector(Signal::Metrics),
             logs: reader.collector(Signal::Logs),
             spans: reader.batching("OTEL_BSP", 5_000),
             records: reader.batching("OTEL_BLRP", 1_000),
-            metrics_every: reader.milliseconds("OTEL_METRIC_EXPORT_INTERVAL", METRICS_INTERVAL_MS),
+            metrics_interval: reader.milliseconds("OTEL_METRIC_EXPORT_INTERVAL", METRICS_INTERVAL_MS),
             sampler: reader.sampler(),
             slow: reader.milliseconds("PFLEX_TRACE_SLOW_MS", SLOW_MS),
-            complaints: reader.complaints,
+            warnings: reader.warnings,
         }
     }
 
     /// Returns whether no collector is configured.
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn has_no_collector(&self) -> bool {
         self.traces.is_none() && self.metrics.is_none() && self.logs.is_none()
     }
 }
@@ -123,7 +123,7 @@ fn is_true(value: &str) -> bool {
 
 struct Reader<'a> {
     variable: &'a dyn Fn(&str) -> Option<String>,
-    complaints: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl Reader<'_> {
@@ -133,7 +133,7 @@ impl Reader<'_> {
     }
 
     /// Returns the signal-specific variable, or else the one for all signals.
-    fn either(&self, signal: Signal, name: &str) -> Option<String> {
+    fn get_for_signal(&self, signal: Signal, name: &str) -> Option<String> {
         let own = self.get(&format!("OTEL_EXPORTER_OTLP_{}_{name}", signal.variable()));
         own.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{name}")))
     }
@@ -142,43 +142,46 @@ impl Reader<'_> {
         let disabled = self.get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
         let exporter = format!("OTEL_{}_EXPORTER", signal.variable());
         let chosen = self.get(&exporter).unwrap_or_else(|| "otlp".to_owned());
-        let endpoint = self.either(signal, "ENDPOINT").filter(|_| !disabled && chosen != "none")?;
+        let endpoint = self.get_for_signal(signal, "ENDPOINT").filter(|_| !disabled && chosen != "none")?;
         if chosen != "otlp" {
-            self.complaints.push(format!(
+            self.warnings.push(format!(
                 "{exporter}={chosen} is not supported (use `otlp` or `none`); no {} are sent",
                 signal.name()
             ));
             return None;
         }
-        if let Some(protocol) = self.either(signal, "PROTOCOL").filter(|protocol| protocol != "grpc") {
+        if let Some(protocol) = self.get_for_signal(signal, "PROTOCOL").filter(|protocol| protocol != "grpc") {
             let what = format!("OTLP protocol {protocol} is not supported (use grpc); no {} are sent", signal.name());
-            self.complaints.push(what);
+            self.warnings.push(what);
             return None;
         }
-        let compression = self.either(signal, "COMPRESSION").unwrap_or_else(|| "none".to_owned());
+        let compression = self.get_for_signal(signal, "COMPRESSION").unwrap_or_else(|| "none".to_owned());
         if !["none", "gzip"].contains(&compression.as_str()) {
-            self.complaints.push(format!(
+            self.warnings.push(format!(
                 "OTLP compression {compression} is not supported (use gzip or none); no {} are sent",
                 signal.name()
             ));
             return None;
         }
-        let timeout = self.either(signal, "TIMEOUT").unwrap_or_default();
-        let key = self.either(signal, "CLIENT_KEY");
+        let timeout = self.get_for_signal(signal, "TIMEOUT").unwrap_or_default();
+        let key = self.get_for_signal(signal, "CLIENT_KEY");
         Some(Collector {
-            endpoint: with_scheme(endpoint, self.either(signal, "INSECURE").is_some_and(|value| is_true(&value))),
-            headers: resource::parse(&self.either(signal, "HEADERS").unwrap_or_default()),
+            endpoint: with_scheme(
+                endpoint,
+                self.get_for_signal(signal, "INSECURE").is_some_and(|value| is_true(&value)),
+            ),
+            headers: resource::parse(&self.get_for_signal(signal, "HEADERS").unwrap_or_default()),
             timeout: Duration::from_millis(timeout.parse().ok().filter(|ms| *ms > 0).unwrap_or(TIMEOUT_MS)),
             gzip: compression == "gzip",
-            authority: self.either(signal, "CERTIFICATE").map(PathBuf::from),
-            identity: self.either(signal, "CLIENT_CERTIFICATE").map(PathBuf::from).zip(key.map(PathBuf::from)),
+            ca_file: self.get_for_signal(signal, "CERTIFICATE").map(PathBuf::from),
+            identity: self.get_for_signal(signal, "CLIENT_CERTIFICATE").map(PathBuf::from).zip(key.map(PathBuf::from)),
         })
     }
 
     fn batching(&mut self, prefix: &str, every_ms: u64) -> Batching {
         let queue = self.number(&format!("{prefix}_MAX_QUEUE_SIZE"), 2_048).max(1);
         let batch = self.number(&format!("{prefix}_MAX_EXPORT_BATCH_SIZE"), 512).clamp(1, queue);
-        Batching { queue, batch, every: self.milliseconds(&format!("{prefix}_SCHEDULE_DELAY"), every_ms) }
+        Batching { queue, batch, interval: self.milliseconds(&format!("{prefix}_SCHEDULE_DELAY"), every_ms) }
     }
 
     fn sampler(&mut self) -> Sampler {
@@ -186,14 +189,14 @@ impl Reader<'_> {
         let ratio = ratio.and_then(|text| {
             let ratio = text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
             if ratio.is_none() {
-                self.complaints
+                self.warnings
                     .push(format!("OTEL_TRACES_SAMPLER_ARG={text} is not a number from 0 to 1; using the default"));
             }
             ratio
         });
         let sampler = Sampler::named(name.as_deref(), ratio);
         sampler.unwrap_or_else(|| {
-            self.complaints.push(format!(
+            self.warnings.push(format!(
                 "OTEL_TRACES_SAMPLER={} is not a known sampler; using the default",
                 name.unwrap_or_default()
             ));
@@ -208,7 +211,7 @@ impl Reader<'_> {
     fn number<T: std::str::FromStr>(&mut self, name: &str, default: T) -> T {
         let Some(text) = self.get(name) else { return default };
         text.parse().unwrap_or_else(|_| {
-            self.complaints.push(format!("{name}={text} is not a valid number; using the default"));
+            self.warnings.push(format!("{name}={text} is not a valid number; using the default"));
             default
         })
     }
@@ -233,12 +236,12 @@ mod tests {
     }
 
     #[test]
-    fn without_an_endpoint_and_when_disabled_nobody_is_told() {
+    fn nothing_is_exported_without_an_endpoint_or_when_disabled() {
         let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317");
-        assert!(read(&[]).is_silent() && read(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "")]).is_silent());
-        assert!(read(&[endpoint, ("OTEL_SDK_DISABLED", "true")]).is_silent());
+        assert!(read(&[]).has_no_collector() && read(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "")]).has_no_collector());
+        assert!(read(&[endpoint, ("OTEL_SDK_DISABLED", "true")]).has_no_collector());
         let some = read(&[endpoint, ("OTEL_LOGS_EXPORTER", "none")]);
-        assert!(some.traces.is_some() && some.metrics.is_some() && some.logs.is_none() && some.complaints.is_empty());
+        assert!(some.traces.is_some() && some.metrics.is_some() && some.logs.is_none() && some.warnings.is_empty());
     }
 
     #[test]
@@ -258,12 +261,12 @@ mod tests {
             (metrics.endpoint.as_str(), metrics.timeout.as_millis(), metrics.gzip),
             ("http://metrics:4317", 2_500, true)
         );
-        assert_eq!(metrics.authority, Some("/ca.pem".into()));
+        assert_eq!(metrics.ca_file, Some("/ca.pem".into()));
         assert_eq!(metrics.headers, [("authorization".to_owned(), "Basic abc".to_owned())]);
     }
 
     #[test]
-    fn what_cannot_be_followed_is_complained_of_and_the_rest_holds() {
+    fn invalid_settings_cause_warnings_and_the_rest_apply() {
         let settings = read(&[
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317"),
             ("OTEL_EXPORTER_OTLP_LOGS_PROTOCOL", "http/protobuf"),
@@ -273,7 +276,7 @@ mod tests {
             ("OTEL_BSP_MAX_QUEUE_SIZE", "many"),
             ("OTEL_BLRP_MAX_QUEUE_SIZE", "10"),
         ]);
-        assert_eq!(settings.complaints.len(), 5, "{:?}", settings.complaints);
+        assert_eq!(settings.warnings.len(), 5, "{:?}", settings.warnings);
         assert!(settings.logs.is_none() && settings.metrics.is_none());
         assert_eq!(settings.traces.unwrap().endpoint, "https://collector:4317");
         assert_eq!((settings.spans.queue, settings.records.queue, settings.records.batch), (2_048, 10, 10));

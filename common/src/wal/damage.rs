@@ -7,7 +7,7 @@ const PAGE: usize = 4096;
 
 /// What a lost page contains instead of the written data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Page {
+pub enum LostPage {
     /// Zeros: the file's size was journaled before its data.
     Zeros,
     /// Random bytes.
@@ -16,7 +16,7 @@ pub enum Page {
     Old,
 }
 
-impl Page {
+impl LostPage {
     /// All kinds of damage.
     pub const ALL: [Self; 3] = [Self::Zeros, Self::Garbage, Self::Old];
 
@@ -39,7 +39,7 @@ impl Page {
 
 /// Simulates a power loss: keeps `file` intact up to `synced`, truncates the rest at random, and may damage any page of
 /// what remains.
-pub fn power_cut(file: &mut Vec<u8>, synced: usize, random: &mut impl Rng) {
+pub fn simulate_power_loss(file: &mut Vec<u8>, synced: usize, random: &mut impl Rng) {
     file.truncate(random.random_range(synced..=file.len()));
     let is_short_only = random.random::<bool>();
     let mut at = synced;
@@ -48,7 +48,7 @@ pub fn power_cut(file: &mut Vec<u8>, synced: usize, random: &mut impl Rng) {
         if random.random() {
             // Damage the page from a random offset on, never in its synced part.
             let from = random.random_range(at..end);
-            Page::ALL[random.random_range(0..3)].damage(file, from, end, random);
+            LostPage::ALL[random.random_range(0..3)].damage(file, from, end, random);
         }
         at = end;
     }

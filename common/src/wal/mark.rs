@@ -28,9 +28,9 @@ const MAGIC: [u8; 4] = *b"PFSY";
 const LENGTH: usize = 16;
 
 /// The open mark file, locked for as long as the database is open.
-pub struct Mark(File);
+pub struct SyncMark(File);
 
-impl Mark {
+impl SyncMark {
     /// Creates the mark of a new database.
     ///
     /// # Errors
@@ -46,7 +46,9 @@ impl Mark {
     /// When `sequence` is below the synced sequence number, or the mark is damaged.
     pub fn open(database: &Path, sequence: u64) -> Result<Self, WalError> {
         match read(database)? {
-            Some(synced) if sequence < synced => return Err(WalError::damaged(database, missing(sequence, synced))),
+            Some(synced) if sequence < synced => {
+                return Err(WalError::damaged(database, missing_writes_message(sequence, synced)));
+            }
             Some(_) => {}
             // The database predates sync marks.
             None => Self::create(database)?,
@@ -79,7 +81,7 @@ pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
 }
 
 /// Returns the error text for a database that ends at `sequence` although `synced` was synced.
-pub(super) fn missing(sequence: u64, synced: u64) -> String {
+pub(super) fn missing_writes_message(sequence: u64, synced: u64) -> String {
     format!("acknowledged writes are missing: the database ends at write {sequence}, but {synced} writes were synced")
 }
 
@@ -121,11 +123,11 @@ mod tests {
     #[test]
     fn a_database_that_ends_before_what_was_synced_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        Mark::create(dir.path()).unwrap();
-        Mark::open(dir.path(), 5).unwrap().advance(7).unwrap();
-        assert!(Mark::open(dir.path(), 7).is_ok() && Mark::open(dir.path(), 8).is_ok());
-        assert!(matches!(Mark::open(dir.path(), 6), Err(WalError::Damaged { .. })));
+        SyncMark::create(dir.path()).unwrap();
+        SyncMark::open(dir.path(), 5).unwrap().advance(7).unwrap();
+        assert!(SyncMark::open(dir.path(), 7).is_ok() && SyncMark::open(dir.path(), 8).is_ok());
+        assert!(matches!(SyncMark::open(dir.path(), 6), Err(WalError::Damaged { .. })));
         fs::remove_file(path_in(dir.path())).unwrap();
-        assert!(Mark::open(dir.path(), 6).is_ok(), "a store of before marks were kept");
+        assert!(SyncMark::open(dir.path(), 6).is_ok(), "a store of before marks were kept");
     }
 }

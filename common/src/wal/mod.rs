@@ -6,7 +6,7 @@
 //! or loop forever. So each log is truncated at its first invalid write (`scan`) before RocksDB reads it, and
 //! point-in-time recovery continues from there.
 //!
-//! The sync mark ([`Mark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a refused
+//! The sync mark ([`SyncMark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a refused
 //! database is left unchanged.
 
 #[cfg(any(test, feature = "testing"))]
@@ -21,13 +21,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use mark::Mark;
+pub use mark::SyncMark;
 use rustix::{
     fs::{FlockOperation, fcntl_lock, flock},
     io::Errno,
 };
-use scan::{Break, Torn};
-use trial::Trial;
+use scan::{TailDamage, TornLog};
+use trial::TrialCopy;
 
 use crate::durable::DurableError;
 
@@ -74,7 +74,7 @@ impl WalError {
 /// When it would, or when the files cannot be read.
 pub fn check(database: &Path) -> Result<(), WalError> {
     scan::check_manifest(database)?;
-    match scan::torn(database)?.iter().find(|torn| torn.why == Break::Endless) {
+    match scan::find_torn_logs(database)?.iter().find(|torn| torn.why == TailDamage::Endless) {
         Some(torn) => Err(WalError::damaged(database, torn.to_string())),
         None => Ok(()),
     }
@@ -85,17 +85,17 @@ pub fn check(database: &Path) -> Result<(), WalError> {
 ///
 /// # Errors
 /// When its files cannot be read or written, or its manifest is damaged.
-pub fn cut(database: &Path) -> Result<(), WalError> {
+pub fn truncate_torn(database: &Path) -> Result<(), WalError> {
     scan::check_manifest(database)?;
-    scan::torn(database)?.iter().try_for_each(cut_off)
+    scan::find_torn_logs(database)?.iter().try_for_each(truncate_log)
 }
 
-/// Truncates the torn write-ahead logs of a database with a [`Mark`], provided that no synced write is lost.
+/// Truncates the torn write-ahead logs of a database with a [`SyncMark`], provided that no synced write is lost.
 /// `last_write` must open the given copy read-only and return its latest sequence number.
 ///
 /// # Errors
 /// When synced data is missing. The database is then left unchanged.
-pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -> Result<u64, E>) -> Result<(), E> {
+pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -> Result<u64, E>) -> Result<(), E> {
     if !database.join("CURRENT").exists() {
         return match mark::read(database)? {
             Some(_) => Err(WalError::damaged(database, "its files are missing".into()).into()),
@@ -103,33 +103,33 @@ pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -
         };
     }
     scan::check_manifest(database)?;
-    if scan::torn(database)?.is_empty() {
+    if scan::find_torn_logs(database)?.is_empty() {
         return Ok(());
     }
     // If the database is in use, its active log only looks torn. Leave it; RocksDB's open reports the held lock.
-    let Some(_claim) = claim(database).map_err(WalError::io("lock", database))? else { return Ok(()) };
-    let torn = scan::torn(database)?;
+    let Some(_claim) = lock_database(database).map_err(WalError::io("lock", database))? else { return Ok(()) };
+    let torn = scan::find_torn_logs(database)?;
     let Some(synced) = mark::read(database)? else {
         // The database predates sync marks. A short tail is just an interrupted write, but any other damage may have
         // hit synced data.
-        return match torn.iter().find(|torn| torn.why != Break::Short) {
+        return match torn.iter().find(|torn| torn.why != TailDamage::Short) {
             Some(torn) => Err(WalError::damaged(database, torn.to_string()).into()),
             None => Ok(()),
         };
     };
-    let copy = Trial::make(database, &torn)?;
+    let copy = TrialCopy::create(database, &torn)?;
     let found = last_write(copy.path())?;
     drop(copy);
     if found < synced {
-        let what = format!("{}; {}", torn[0], mark::missing(found, synced));
+        let what = format!("{}; {}", torn[0], mark::missing_writes_message(found, synced));
         return Err(WalError::damaged(database, what).into());
     }
-    Ok(torn.iter().try_for_each(cut_off)?)
+    Ok(torn.iter().try_for_each(truncate_log)?)
 }
 
 /// Takes both locks that a user of the database holds: the mark's `flock`, which also excludes this process, and
 /// RocksDB's own, which every build takes. Returns `None` if the database is in use.
-fn claim(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
+fn lock_database(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
     let mark = File::open(database.join(mark::NAME)).ok();
     let taken = |taken: rustix::io::Result<()>| match taken {
         Ok(()) => Ok(true),
@@ -147,10 +147,10 @@ fn claim(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
     Ok(taken(fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive))?.then_some([mark, Some(lock)]))
 }
 
-fn cut_off(torn: &Torn) -> Result<(), WalError> {
+fn truncate_log(torn: &TornLog) -> Result<(), WalError> {
     tracing::info!("{torn}; truncating it there, which drops no synced write");
     let file = File::options().write(true).open(&torn.path).map_err(WalError::io("open", &torn.path))?;
-    file.set_len(torn.kept()).and_then(|()| file.sync_all()).map_err(WalError::io("cut", &torn.path))
+    file.set_len(torn.truncated_length()).and_then(|()| file.sync_all()).map_err(WalError::io("cut", &torn.path))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ const ALSO_RECYCLED: [u8; 2] = [11, 131];
 
 /// Why a log's valid part ends early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Break {
+pub(super) enum TailDamage {
     /// The file ends in the middle of a write.
     Short,
     /// The bytes are not a valid write.
@@ -43,41 +43,41 @@ pub(super) enum Break {
 
 /// A log with an invalid tail.
 #[derive(Debug)]
-pub(super) struct Torn {
+pub(super) struct TornLog {
     pub(super) path: PathBuf,
     /// Offset of the first incomplete or invalid write.
     pub(super) at: u64,
-    pub(super) why: Break,
+    pub(super) why: TailDamage,
 }
 
-impl Torn {
+impl TornLog {
     /// Returns the length to truncate the log to. One extra byte stays, so that RocksDB sees a torn tail and applies a
     /// later log only if its sequence numbers follow without a gap.
-    pub(super) const fn kept(&self) -> u64 {
+    pub(super) const fn truncated_length(&self) -> u64 {
         self.at + 1
     }
 }
 
-impl fmt::Display for Torn {
+impl fmt::Display for TornLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let why = match self.why {
-            Break::Short => "is incomplete",
-            Break::Damaged => "is unreadable",
-            Break::Endless => "has a record of an invalid type",
+            TailDamage::Short => "is incomplete",
+            TailDamage::Damaged => "is unreadable",
+            TailDamage::Endless => "has a record of an invalid type",
         };
         write!(f, "{name} {why} at byte {}", self.at)
     }
 }
 
 /// Returns the database's write-ahead logs that have an invalid tail.
-pub(super) fn torn(database: &Path) -> Result<Vec<Torn>, WalError> {
+pub(super) fn find_torn_logs(database: &Path) -> Result<Vec<TornLog>, WalError> {
     let mut torn = Vec::new();
     for file in fs::read_dir(database).map_err(WalError::io("list", database))? {
         let path = file.map_err(WalError::io("list", database))?.path();
         if path.extension().is_some_and(|extension| extension == "log") {
-            let found = File::open(&path).and_then(|mut log| first_break(&mut log, true));
-            torn.extend(found.map_err(WalError::io("read", &path))?.map(|(at, why)| Torn { path, at, why }));
+            let found = File::open(&path).and_then(|mut log| first_invalid_write(&mut log, true));
+            torn.extend(found.map_err(WalError::io("read", &path))?.map(|(at, why)| TornLog { path, at, why }));
         }
     }
     torn.sort_by(|a, b| a.path.cmp(&b.path));
@@ -90,14 +90,16 @@ pub(super) fn check_manifest(database: &Path) -> Result<(), WalError> {
     let Ok(current) = fs::read_to_string(database.join("CURRENT")) else { return Ok(()) };
     let path = database.join(current.trim_end());
     let Ok(mut manifest) = File::open(&path) else { return Ok(()) };
-    match first_break(&mut manifest, false).map_err(WalError::io("read", &path))? {
-        Some((at, why @ Break::Endless)) => Err(WalError::damaged(database, Torn { path, at, why }.to_string())),
+    match first_invalid_write(&mut manifest, false).map_err(WalError::io("read", &path))? {
+        Some((at, why @ TailDamage::Endless)) => {
+            Err(WalError::damaged(database, TornLog { path, at, why }.to_string()))
+        }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Returns the offset of the first invalid write and the reason, or `None` if the whole log is valid.
-fn first_break(log: &mut impl Read, has_sequences: bool) -> io::Result<Option<(u64, Break)>> {
+fn first_invalid_write(log: &mut impl Read, has_sequences: bool) -> io::Result<Option<(u64, TailDamage)>> {
     let mut block = Vec::with_capacity(BLOCK);
     let mut block_at = 0;
     // The start offset of the fragmented write being read, and the lowest sequence number allowed for the next write.
@@ -109,24 +111,24 @@ fn first_break(log: &mut impl Read, has_sequences: bool) -> io::Result<Option<(u
         while at < block.len() && BLOCK - at >= HEADER {
             let here = block_at + at as u64;
             let broken = |why| Ok(Some((write_at.unwrap_or(here), why)));
-            let Some(header) = block.get(at..at + HEADER) else { return broken(Break::Short) };
+            let Some(header) = block.get(at..at + HEADER) else { return broken(TailDamage::Short) };
             let (length, kind) = (usize::from(u16::from_le_bytes([header[4], header[5]])), header[6]);
             if RECYCLED.contains(&kind) || ALSO_RECYCLED.contains(&kind) {
-                return broken(Break::Endless);
+                return broken(TailDamage::Endless);
             }
             let Some(data) = block.get(at + HEADER..at + HEADER + length) else {
-                return broken(if block.len() < BLOCK { Break::Short } else { Break::Damaged });
+                return broken(if block.len() < BLOCK { TailDamage::Short } else { TailDamage::Damaged });
             };
             let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), data);
             if header[..4] != masked(crc).to_le_bytes() || (matches!(kind, MIDDLE | LAST) && write_at.is_none()) {
-                return broken(Break::Damaged);
+                return broken(TailDamage::Damaged);
             }
             if has_sequences
                 && matches!(kind, FULL | FIRST)
-                && let Some((sequence, count)) = numbers(data)
+                && let Some((sequence, count)) = sequence_and_count(data)
             {
                 if sequence < next_sequence {
-                    return broken(Break::Damaged);
+                    return broken(TailDamage::Damaged);
                 }
                 next_sequence = sequence.saturating_add(count);
             }
@@ -138,7 +140,7 @@ fn first_break(log: &mut impl Read, has_sequences: bool) -> io::Result<Option<(u
             at += HEADER + length;
         }
         if block.len() < BLOCK {
-            return Ok(write_at.map(|at| (at, Break::Short)));
+            return Ok(write_at.map(|at| (at, TailDamage::Short)));
         }
         block_at += BLOCK as u64;
     }
@@ -150,7 +152,7 @@ const fn masked(crc: u32) -> u32 {
 }
 
 /// Returns a write's sequence number and operation count, or `None` if `data` is too short.
-fn numbers(data: &[u8]) -> Option<(u64, u64)> {
+fn sequence_and_count(data: &[u8]) -> Option<(u64, u64)> {
     let (sequence, rest) = data.split_first_chunk()?;
     let count = rest.first_chunk()?;
     Some((u64::from_le_bytes(*sequence), u32::from_le_bytes(*count).into()))
@@ -173,8 +175,8 @@ mod tests {
         data
     }
 
-    fn broken(log: &[u8]) -> Option<(u64, Break)> {
-        first_break(&mut &log[..], true).unwrap()
+    fn broken(log: &[u8]) -> Option<(u64, TailDamage)> {
+        first_invalid_write(&mut &log[..], true).unwrap()
     }
 
     #[test]
@@ -184,7 +186,7 @@ mod tests {
         let good = [record(FULL, &write(1, 100)), record(FIRST, &long[..room]), record(LAST, &long[room..])].concat();
         assert_eq!((broken(&good), broken(&[])), (None, None));
         for (length, at) in [(1, 0), (106, 0), (108, 107), (BLOCK, 107), (good.len() - 1, 107)] {
-            assert_eq!(broken(&good[..length]), Some((at, Break::Short)), "{length} bytes of it");
+            assert_eq!(broken(&good[..length]), Some((at, TailDamage::Short)), "{length} bytes of it");
         }
         assert_eq!(broken(&good[..107]), None, "it is short by whole writes, which only a mark tells");
         for flipped in [0, 3, 4, 6, 50] {
@@ -195,11 +197,11 @@ mod tests {
         let follows = |more: Vec<u8>| broken(&[good.clone(), more].concat());
         let end = good.len() as u64;
         assert_eq!(follows(record(FULL, &write(5, 50))), None);
-        assert_eq!(follows(vec![0; 50]), Some((end, Break::Damaged)), "zeros");
-        assert_eq!(follows(record(FULL, &write(1, 50))), Some((end, Break::Damaged)), "an older log's write");
-        assert_eq!(follows(record(LAST, &write(5, 50))), Some((end, Break::Damaged)), "the end of nothing");
+        assert_eq!(follows(vec![0; 50]), Some((end, TailDamage::Damaged)), "zeros");
+        assert_eq!(follows(record(FULL, &write(1, 50))), Some((end, TailDamage::Damaged)), "an older log's write");
+        assert_eq!(follows(record(LAST, &write(5, 50))), Some((end, TailDamage::Damaged)), "the end of nothing");
         for kind in RECYCLED {
-            assert_eq!(follows(record(kind, &write(5, 50))), Some((end, Break::Endless)));
+            assert_eq!(follows(record(kind, &write(5, 50))), Some((end, TailDamage::Endless)));
         }
     }
 }

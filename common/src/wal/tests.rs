@@ -12,8 +12,8 @@ fn torn_database(synced: Option<u64>) -> tempfile::TempDir {
     fs::write(dir.path().join("000004.log"), [0; 100]).unwrap();
     fs::write(dir.path().join("000003.sst"), b"table").unwrap();
     if let Some(synced) = synced {
-        Mark::create(dir.path()).unwrap();
-        Mark::open(dir.path(), synced).unwrap().advance(synced).unwrap();
+        SyncMark::create(dir.path()).unwrap();
+        SyncMark::open(dir.path(), synced).unwrap().advance(synced).unwrap();
     }
     dir
 }
@@ -23,8 +23,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     paths.filter(|path| !path.ends_with("LOCK")).map(|path| (path.clone(), fs::read(path).unwrap())).collect()
 }
 
-fn mended(dir: &Path, found: u64) -> Result<(), WalError> {
-    mend(dir, |copy| {
+fn repaired(dir: &Path, found: u64) -> Result<(), WalError> {
+    repair(dir, |copy| {
         assert_eq!(fs::read(copy.join("000004.log")).unwrap().len(), 1, "without what cannot be read");
         assert_eq!(fs::read(copy.join("000003.sst")).unwrap(), b"table");
         Ok(found)
@@ -32,45 +32,45 @@ fn mended(dir: &Path, found: u64) -> Result<(), WalError> {
 }
 
 #[test]
-fn a_torn_log_is_cut_if_nothing_of_it_was_synced() {
+fn a_torn_log_is_truncated_if_nothing_of_it_was_synced() {
     let dir = torn_database(Some(7));
     let before = files(dir.path());
-    let error = mended(dir.path(), 6).unwrap_err().to_string();
+    let error = repaired(dir.path(), 6).unwrap_err().to_string();
     assert!(error.contains("000004.log is unreadable at byte 0; acknowledged writes are missing"), "{error}");
     assert!(error.contains("ends at write 6, but 7 writes were synced"), "{error}");
     assert_eq!(files(dir.path()), before, "it is left as it was");
-    mended(dir.path(), 7).unwrap();
+    repaired(dir.path(), 7).unwrap();
     assert_eq!(fs::read(dir.path().join("000004.log")).unwrap().len(), 1);
     assert!(!dir.path().with_extension("trial").exists());
 }
 
 #[test]
-fn without_a_mark_only_a_short_log_is_taken() {
+fn without_a_mark_only_a_short_log_is_accepted() {
     let dir = torn_database(None);
     assert!(
-        mend(dir.path(), |_| -> Result<u64, WalError> { unreachable!("there is nothing to compare with") }).is_err()
+        repair(dir.path(), |_| -> Result<u64, WalError> { unreachable!("there is nothing to compare with") }).is_err()
     );
     fs::write(dir.path().join("000004.log"), [1; 5]).unwrap();
-    mend(dir.path(), |_| -> Result<u64, WalError> { unreachable!("there is nothing to compare with") }).unwrap();
+    repair(dir.path(), |_| -> Result<u64, WalError> { unreachable!("there is nothing to compare with") }).unwrap();
 }
 
 #[test]
-fn a_new_database_is_no_lost_one() {
+fn a_new_database_is_not_mistaken_for_a_lost_one() {
     let dir = torn_database(Some(7));
     fs::remove_file(dir.path().join("CURRENT")).unwrap();
     let nothing = |_: &Path| -> Result<u64, WalError> { unreachable!("there is nothing to look at") };
-    assert!(mend(dir.path(), nothing).unwrap_err().to_string().ends_with("its files are missing"));
-    mend(&dir.path().join("new"), nothing).unwrap();
+    assert!(repair(dir.path(), nothing).unwrap_err().to_string().ends_with("its files are missing"));
+    repair(&dir.path().join("new"), nothing).unwrap();
 }
 
 #[test]
 fn a_database_in_use_is_left_alone() {
     let dir = torn_database(Some(7));
-    let mark = Mark::open(dir.path(), 7).unwrap();
+    let mark = SyncMark::open(dir.path(), 7).unwrap();
     let before = files(dir.path());
-    mended(dir.path(), 7).unwrap();
+    repaired(dir.path(), 7).unwrap();
     assert_eq!(files(dir.path()), before, "a log that is written to looks torn");
     drop(mark);
-    mended(dir.path(), 7).unwrap();
+    repaired(dir.path(), 7).unwrap();
     assert_ne!(files(dir.path()), before);
 }

@@ -7,18 +7,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{WalError, scan::Torn};
+use super::{WalError, scan::TornLog};
 
 /// The directory of a trial copy, which is deleted on drop.
-pub(super) struct Trial(PathBuf);
+pub(super) struct TrialCopy(PathBuf);
 
-impl Trial {
+impl TrialCopy {
     /// Creates the copy next to the database.
-    pub(super) fn make(database: &Path, torn: &[Torn]) -> Result<Self, WalError> {
+    pub(super) fn create(database: &Path, torn: &[TornLog]) -> Result<Self, WalError> {
         let mut path = database.as_os_str().to_owned();
         path.push(".trial");
         let trial = Self(path.into());
-        trial.fill(database, torn).map_err(WalError::io("create the trial copy", &trial.0))?;
+        trial.populate(database, torn).map_err(WalError::io("create the trial copy", &trial.0))?;
         Ok(trial)
     }
 
@@ -26,7 +26,7 @@ impl Trial {
         &self.0
     }
 
-    fn fill(&self, database: &Path, torn: &[Torn]) -> io::Result<()> {
+    fn populate(&self, database: &Path, torn: &[TornLog]) -> io::Result<()> {
         // Remove a copy left by a crash.
         if self.0.exists() {
             fs::remove_dir_all(&self.0)?;
@@ -37,7 +37,7 @@ impl Trial {
             let Some(name) = from.file_name().filter(|_| from.is_file()) else { continue };
             let to = self.0.join(name);
             if let Some(torn) = torn.iter().find(|torn| torn.path == from) {
-                io::copy(&mut File::open(&from)?.take(torn.kept()), &mut File::create(&to)?)?;
+                io::copy(&mut File::open(&from)?.take(torn.truncated_length()), &mut File::create(&to)?)?;
             } else if !is_rewritten(&name.to_string_lossy()) && fs::hard_link(&from, &to).is_err() {
                 fs::copy(&from, &to)?;
             }
@@ -46,7 +46,7 @@ impl Trial {
     }
 }
 
-impl Drop for Trial {
+impl Drop for TrialCopy {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             // The next trial removes it.

@@ -17,7 +17,7 @@ pub enum Finding {
         what: String,
     },
     /// A read returned a value that no write to this block could have stored before the read completed.
-    FromNowhere {
+    NeverWritten {
         /// The affected block.
         block: Block,
         /// The read.
@@ -69,7 +69,7 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Broken { block, read, what } => write!(f, "block {}: read {} found {what}", block.0, read.0),
-            Self::FromNowhere { block, read, value } => {
+            Self::NeverWritten { block, read, value } => {
                 write!(f, "block {}: read {} found value {value}, which was never written there", block.0, read.0)
             }
             Self::Stale { block, read, value, overwritten_by } => write!(

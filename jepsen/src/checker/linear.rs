@@ -16,16 +16,16 @@ use super::{
 use crate::history::Value;
 
 /// The search gives up beyond this many configurations: a second run is a better use of the memory.
-const MOST_CONFIGURATIONS: usize = 500_000;
-/// Maximum operations in flight on one block: the width of `Configuration::placed`. Runs have fewer clients than this.
-const MOST_UNDER_WAY: usize = 64;
+const MAX_CONFIGURATIONS: usize = 500_000;
+/// Maximum operations in flight on one block: the width of `Configuration::linearized`. Runs have fewer clients than this.
+const MAX_IN_FLIGHT: usize = 64;
 
 /// The operations in flight. Each occupies a slot from its invocation to its completion.
-struct UnderWay<'a> {
-    slots: [Option<&'a Entry>; MOST_UNDER_WAY],
+struct InFlight<'a> {
+    slots: [Option<&'a Entry>; MAX_IN_FLIGHT],
 }
 
-impl<'a> UnderWay<'a> {
+impl<'a> InFlight<'a> {
     /// Returns false if no slot is free.
     fn begin(&mut self, entry: &'a Entry) -> bool {
         let free = self.slots.iter_mut().find(|slot| slot.is_none());
@@ -47,52 +47,52 @@ impl<'a> UnderWay<'a> {
 struct Configuration {
     value: Value,
     /// A bit for each slot whose in-flight operation is already linearised.
-    placed: u64,
+    linearized: u64,
 }
 
 impl Configuration {
     /// Linearises every in-flight read that matches the current value. This is always safe: a read does not affect
     /// other operations, and might not match later.
-    fn settle(mut self, under_way: &UnderWay<'_>) -> Self {
-        for (slot, entry) in under_way.all() {
+    fn linearize_reads(mut self, in_flight: &InFlight<'_>) -> Self {
+        for (slot, entry) in in_flight.all() {
             if entry.step == Step::Read(self.value) {
-                self.placed |= 1 << slot;
+                self.linearized |= 1 << slot;
             }
         }
         self
     }
 
     const fn has(self, slot: usize) -> bool {
-        self.placed & (1 << slot) != 0
+        self.linearized & (1 << slot) != 0
     }
 }
 
 /// Checks that the operations of one block are linearizable.
 pub(super) fn check(register: &Register) -> Result<(), Finding> {
     let block = register.block;
-    let mut configurations = HashSet::from([Configuration { value: Value::INITIAL, placed: 0 }]);
-    let mut under_way = UnderWay { slots: [None; MOST_UNDER_WAY] };
+    let mut configurations = HashSet::from([Configuration { value: Value::INITIAL, linearized: 0 }]);
+    let mut in_flight = InFlight { slots: [None; MAX_IN_FLIGHT] };
     for (_, edge) in edges(&register.entries) {
         match edge {
             Edge::Begin(index) => {
                 let entry = &register.entries[index];
-                if !under_way.begin(entry) {
+                if !in_flight.begin(entry) {
                     return Err(Finding::Undecided { block, at: entry.op });
                 }
-                configurations = configurations.into_iter().map(|one| one.settle(&under_way)).collect();
+                configurations = configurations.into_iter().map(|one| one.linearize_reads(&in_flight)).collect();
             }
             Edge::End(index) => {
                 let entry = &register.entries[index];
-                let slot = under_way.slot(entry);
-                let Some(explained) = place(slot, &configurations, &under_way) else {
+                let slot = in_flight.slot(entry);
+                let Some(explained) = linearize(slot, &configurations, &in_flight) else {
                     return Err(Finding::Undecided { block, at: entry.op });
                 };
                 if explained.is_empty() {
-                    let state = describe(entry, &configurations, &under_way);
+                    let state = describe(entry, &configurations, &in_flight);
                     return Err(Finding::NotLinearizable { block, stuck: entry.op, state });
                 }
                 configurations = explained;
-                under_way.slots[slot] = None;
+                in_flight.slots[slot] = None;
             }
         }
     }
@@ -120,37 +120,37 @@ fn edges(entries: &[Entry]) -> Vec<(Position, Edge)> {
 
 /// Returns the reachable configurations in which the operation in `slot` is linearised, with that slot freed. Returns
 /// `None` if the search exceeds its limit.
-fn place(
+fn linearize(
     slot: usize,
     configurations: &HashSet<Configuration>,
-    under_way: &UnderWay<'_>,
+    in_flight: &InFlight<'_>,
 ) -> Option<HashSet<Configuration>> {
     let mut explained = HashSet::new();
     let mut met = configurations.clone();
     let mut open: Vec<_> = configurations.iter().copied().collect();
     while let Some(one) = open.pop() {
         if one.has(slot) {
-            explained.insert(Configuration { placed: one.placed & !(1 << slot), ..one });
+            explained.insert(Configuration { linearized: one.linearized & !(1 << slot), ..one });
             continue;
         }
-        for (other, entry) in under_way.all() {
+        for (other, entry) in in_flight.all() {
             let Step::Write(value) = entry.step else { continue };
             if one.has(other) {
                 continue;
             }
-            let next = Configuration { value, placed: one.placed | 1 << other }.settle(under_way);
+            let next = Configuration { value, linearized: one.linearized | 1 << other }.linearize_reads(in_flight);
             if met.insert(next) {
                 open.push(next);
             }
         }
-        if met.len() > MOST_CONFIGURATIONS {
+        if met.len() > MAX_CONFIGURATIONS {
             return None;
         }
     }
     Some(explained)
 }
 
-fn describe(stuck: &Entry, configurations: &HashSet<Configuration>, under_way: &UnderWay<'_>) -> String {
+fn describe(stuck: &Entry, configurations: &HashSet<Configuration>, in_flight: &InFlight<'_>) -> String {
     let what = |entry: &Entry| match entry.step {
         Step::Read(value) => format!("read {} of {value}", entry.op.0),
         Step::Write(value) => format!("write {} of {value}", entry.op.0),
@@ -158,7 +158,7 @@ fn describe(stuck: &Entry, configurations: &HashSet<Configuration>, under_way: &
     let possible: BTreeSet<_> = configurations.iter().map(|one| one.value).collect();
     let possible: Vec<_> = possible.iter().map(Value::to_string).collect();
     let others: Vec<_> =
-        under_way.all().filter(|(_, entry)| entry.op != stuck.op).map(|(_, entry)| what(entry)).collect();
+        in_flight.all().filter(|(_, entry)| entry.op != stuck.op).map(|(_, entry)| what(entry)).collect();
     format!(
         "it is the {}; the block could hold {}; in flight: {}",
         what(stuck),

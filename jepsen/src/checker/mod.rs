@@ -58,7 +58,7 @@ pub fn check(events: &[Event]) -> Result<Report, HistoryError> {
         }
     }
     for block in operations::by_block(all) {
-        let (register, mut broken) = operations::explainable(block);
+        let (register, mut broken) = operations::register_history(block);
         report.findings.append(&mut broken);
         report.findings.extend(overwritten::check(&register));
         report.findings.extend(linear::check(&register).err());

@@ -154,7 +154,7 @@ pub(super) struct Register {
 
 /// Builds the register history of one block, and returns impossible reads as findings. Omits failed operations, and
 /// unknown writes that no read saw: values are unique, so those writes cannot affect linearizability.
-pub(super) fn explainable(operations: Vec<Operation>) -> (Register, Vec<Finding>) {
+pub(super) fn register_history(operations: Vec<Operation>) -> (Register, Vec<Finding>) {
     let block = operations.first().map_or(Block(0), |operation| operation.block);
     let began: HashMap<Value, Position> = operations
         .iter()
@@ -178,7 +178,7 @@ pub(super) fn explainable(operations: Vec<Operation>) -> (Register, Vec<Finding>
             None => continue,
         };
         if value != Value::INITIAL && began.get(&value).is_none_or(|began| *began > end) {
-            findings.push(Finding::FromNowhere { block, read: op, value });
+            findings.push(Finding::NeverWritten { block, read: op, value });
             continue;
         }
         let seen = first_seen.entry(value).or_insert(end);

@@ -13,7 +13,7 @@ use super::{
 use crate::history::Value;
 
 /// Maximum stale reads reported per block; more would only be noise.
-const MOST_FINDINGS: usize = 5;
+const MAX_FINDINGS: usize = 5;
 
 /// Finds stale reads. If the last read of the block is stale, also reports a lost write.
 pub(super) fn check(register: &Register) -> Vec<Finding> {
@@ -21,7 +21,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
     let (mut writes, mut reads): (Vec<&Entry>, Vec<&Entry>) =
         register.entries.iter().partition(|entry| matches!(entry.step, Step::Write(_)));
     let end_of: HashMap<Value, Position> =
-        writes.iter().map(|write| (value(write), there_by(register, write))).collect();
+        writes.iter().map(|write| (value(write), effective_by(register, write))).collect();
     writes.retain(|write| write.acknowledged);
     writes.sort_by_key(|write| write.end);
     // For each prefix of the writes by completion, the write that began last: the strongest witness.
@@ -39,7 +39,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
     };
     let stale = reads.iter().filter_map(|read| witness(read).map(|write| (*read, write)));
     let mut findings: Vec<_> = stale
-        .take(MOST_FINDINGS)
+        .take(MAX_FINDINGS)
         .map(|(read, write)| Finding::Stale { block, read: read.op, value: value(read), overwritten_by: write.op })
         .collect();
     if let Some(last) = reads.last()
@@ -51,7 +51,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
 }
 
 /// Returns when a write has certainly taken effect: at its completion, or that of an earlier read that saw it.
-fn there_by(register: &Register, write: &Entry) -> Position {
+fn effective_by(register: &Register, write: &Entry) -> Position {
     let seen =
         register.entries.iter().filter(|entry| entry.step == Step::Read(value(write))).map(|entry| entry.end).min();
     seen.map_or(write.end, |seen| seen.min(write.end))

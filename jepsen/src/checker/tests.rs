@@ -6,7 +6,7 @@ use proptest::{
 };
 
 use super::{
-    operations::{Register, by_block, explainable, pair},
+    operations::{Register, by_block, pair, register_history},
     *,
 };
 use crate::history::{Block, Content, OperationId, ProcessId, Value, What};
@@ -38,11 +38,11 @@ impl Script {
         self.push(What::Ok { op, content: None });
     }
 
-    fn lose_track(&mut self, op: OperationId) {
+    fn mark_unknown(&mut self, op: OperationId) {
         self.push(What::Unknown { op, why: "closed".into() });
     }
 
-    fn see(&mut self, op: OperationId, value: u64) {
+    fn complete_read(&mut self, op: OperationId, value: u64) {
         self.push(What::Ok { op, content: Some(Content::Whole(Value(value))) });
     }
 
@@ -54,7 +54,7 @@ impl Script {
 
     fn read(&mut self, value: u64) -> OperationId {
         let op = self.begin(Action::Read);
-        self.see(op, value);
+        self.complete_read(op, value);
         op
     }
 
@@ -68,7 +68,7 @@ fn is_not_linearizable(finding: &Finding) -> bool {
 }
 
 #[test]
-fn one_after_another_is_right() {
+fn a_sequential_history_is_linearizable() {
     let mut script = Script::default();
     script.read(0);
     script.write(1);
@@ -117,9 +117,9 @@ fn an_unknown_write_takes_effect_late_or_never() {
     let mut script = Script::default();
     script.write(1);
     let lost = script.begin_write(2);
-    script.lose_track(lost);
+    script.mark_unknown(lost);
     let never = script.begin_write(3);
-    script.lose_track(never);
+    script.mark_unknown(never);
     script.read(1);
     script.write(4);
     script.read(4);
@@ -184,7 +184,7 @@ fn a_write_that_certainly_failed_must_not_be_seen() {
     script.read(0);
     assert_eq!(script.findings(), []);
     let read = script.read(1);
-    assert_eq!(script.findings(), [Finding::FromNowhere { block: Block(0), read, value: Value(1) }]);
+    assert_eq!(script.findings(), [Finding::NeverWritten { block: Block(0), read, value: Value(1) }]);
 }
 
 #[test]
@@ -200,14 +200,14 @@ fn torn_blocks_and_values_from_nowhere_are_found() {
         script.findings(),
         [
             Finding::Broken { block, read: torn, what: "torn".into() },
-            Finding::FromNowhere { block, read: early, value: Value(1) },
-            Finding::FromNowhere { block, read: unknown, value: Value(7) },
+            Finding::NeverWritten { block, read: early, value: Value(1) },
+            Finding::NeverWritten { block, read: unknown, value: Value(7) },
         ]
     );
 }
 
 #[test]
-fn what_no_recorder_writes_is_refused() {
+fn malformed_histories_are_rejected() {
     let mut script = Script::default();
     let op = script.write(1);
     script.acknowledge(op);
@@ -222,14 +222,14 @@ fn what_no_recorder_writes_is_refused() {
 }
 
 #[test]
-fn a_long_history_with_many_clients_is_judged() {
+fn a_long_history_with_many_clients_is_checked() {
     // Eight writes overlap at all times; a search that tried each order would not finish.
     let mut script = Script::default();
-    let mut under_way = std::collections::VecDeque::new();
+    let mut in_flight = std::collections::VecDeque::new();
     for value in 1..200 {
-        under_way.push_back(script.begin_write(value));
-        if under_way.len() == 8 {
-            let op = under_way.pop_front().unwrap();
+        in_flight.push_back(script.begin_write(value));
+        if in_flight.len() == 8 {
+            let op = in_flight.pop_front().unwrap();
             script.acknowledge(op);
             script.read(value - 7);
         }
@@ -284,10 +284,10 @@ fn tiny() -> impl Strategy<Value = Vec<Event>> {
                     continue;
                 };
                 match (fate, is_write) {
-                    (0, _) => script.lose_track(op),
+                    (0, _) => script.mark_unknown(op),
                     (1, true) => script.push(What::Fail { op, why: "refused".into() }),
                     (_, true) => script.acknowledge(op),
-                    (_, false) => script.see(op, seen),
+                    (_, false) => script.complete_read(op, seen),
                 }
             }
             script.events
@@ -295,7 +295,7 @@ fn tiny() -> impl Strategy<Value = Vec<Event>> {
 }
 
 fn register(events: &[Event]) -> (Register, Vec<Finding>) {
-    explainable(by_block(pair(events).unwrap()).remove(0))
+    register_history(by_block(pair(events).unwrap()).remove(0))
 }
 
 fn seeded_config() -> Config {

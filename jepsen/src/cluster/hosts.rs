@@ -15,14 +15,14 @@ use crate::{
 };
 
 /// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
-const FOUNDING: Duration = Duration::from_secs(300);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(300);
 const SOCKET: &str = "nbd";
 /// The size of each device. The file is sparse, so it uses only the space that is written.
 const DEVICE_BYTES: u64 = 4 << 30;
 
 impl Cluster {
     /// Creates the hosts and bootstraps the cluster on them.
-    pub(super) fn found_on_hosts(&mut self) -> Result<(), ClusterError> {
+    pub(super) fn bootstrap_on_hosts(&mut self) -> Result<(), ClusterError> {
         let processes = self.processes();
         let names = processes.iter().map(ToString::to_string).chain(["admin".to_owned()]).collect();
         self.network = Some(Network::create(names)?);
@@ -47,7 +47,7 @@ impl Cluster {
         }
         // Wait for all devices: a new pool places its PGs on the devices that exist at that time.
         self.wait_for(
-            FOUNDING,
+            BOOTSTRAP_TIMEOUT,
             || match self.expect("device list -o name", &[]) {
                 Ok(devices) if devices.lines().count() == of(Role::Sds).count() => Ok(()),
                 Ok(devices) => Err(failed(format!("wait for all devices, not only: {devices}"))(
@@ -58,7 +58,7 @@ impl Cluster {
             &|| false,
         )?;
         self.expect("pool create default --domain default", &[])?;
-        self.wait_until_healthy(FOUNDING, &|| false)
+        self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
     }
 
     /// Starts all stopped processes on their hosts, and waits until the cluster is healthy.
@@ -68,7 +68,7 @@ impl Cluster {
                 self.start_one(process)?;
             }
         }
-        self.wait_until_healthy(FOUNDING, &|| false)
+        self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
     }
 
     /// Breaks these links, and heals all others.

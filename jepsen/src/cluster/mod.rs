@@ -32,15 +32,15 @@ use crate::{
 };
 
 /// Maximum port offsets to try: concurrent runs may pick the same free ports, and the later one must retry.
-const MOST_PORT_TRIES: u16 = 40;
+const MAX_PORT_ATTEMPTS: u16 = 40;
 /// The exit status of `pflex` for a conflict, such as a port in use.
 const EXIT_CONFLICT: i32 = 4;
 /// Timeout for a process to exit after SIGKILL, which waits only for its current system call.
-const DYING: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a new daemon to write its pid file, which is the first thing that it does.
-const STARTING: Duration = Duration::from_secs(60);
-const STARTING_PERIOD: Duration = Duration::from_millis(5);
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of log lines quoted for a process that exited unexpectedly.
 const LAST_LINES: usize = 4;
 
@@ -70,12 +70,12 @@ pub enum ClusterError {
     NotRunning(Process),
     /// A killed process did not exit in time.
     #[error("{0} was killed but has not exited")]
-    Undying(Process),
+    DidNotExit(Process),
     /// No leader is known.
     #[error("there is no MDM leader")]
     NoLeader,
     /// All ports are taken.
-    #[error("no free ports in {MOST_PORT_TRIES} tries")]
+    #[error("no free ports in {MAX_PORT_ATTEMPTS} tries")]
     NoPorts,
     /// A network fault was requested, but all processes share one host.
     #[error("all processes are on one host, so there is no network to break")]
@@ -92,7 +92,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> ClusterError {
 
 /// The size and location of the cluster to start.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct ClusterSpec {
     /// The `pflex` binary.
     pub pflex: PathBuf,
     /// The cluster's directory; it must be absent or empty.
@@ -112,7 +112,7 @@ pub struct Shape {
 /// A test cluster, whose processes may be running, paused or dead.
 #[derive(Debug)]
 pub struct Cluster {
-    shape: Shape,
+    spec: ClusterSpec,
     port_offset: u16,
     /// The processes that were started individually, which the harness must reap.
     children: Vec<(Process, Child)>,
@@ -128,18 +128,18 @@ impl Cluster {
     ///
     /// # Errors
     /// If any step fails; no process is left running.
-    pub fn start(shape: Shape) -> Result<Self, ClusterError> {
-        fs::create_dir_all(&shape.dir).map_err(failed(format!("create {}", shape.dir.display())))?;
+    pub fn start(spec: ClusterSpec) -> Result<Self, ClusterError> {
+        fs::create_dir_all(&spec.dir).map_err(failed(format!("create {}", spec.dir.display())))?;
         let mut cluster =
-            Self { shape, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
-        if cluster.shape.hosts {
-            let founded = cluster.found_on_hosts().and_then(|()| cluster.be_patient());
+            Self { spec, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
+        if cluster.spec.hosts {
+            let founded = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
             // If the network was never created, there are no logs worth keeping.
             cluster.keep = founded.is_err() && cluster.network.is_some();
             return founded.map(|()| cluster);
         }
-        for attempt in 0..MOST_PORT_TRIES {
-            cluster.port_offset = ports::offset(cluster.shape.seed, attempt);
+        for attempt in 0..MAX_PORT_ATTEMPTS {
+            cluster.port_offset = ports::offset(cluster.spec.seed, attempt);
             if !ports::are_free(&cluster.processes(), cluster.port_offset) {
                 continue;
             }
@@ -149,7 +149,7 @@ impl Cluster {
                     cluster.keep = true;
                     return Err(error);
                 }
-                Ok(()) => return cluster.be_patient().map(|()| cluster),
+                Ok(()) => return cluster.cap_readmission_backoff().map(|()| cluster),
             }
         }
         Err(ClusterError::NoPorts)
@@ -157,17 +157,14 @@ impl Cluster {
 
     /// Caps the readmission backoff. In a long run every server looks like a flapping one, and would be kept out for
     /// longer than a round may take to heal.
-    fn be_patient(&self) -> Result<(), ClusterError> {
+    fn cap_readmission_backoff(&self) -> Result<(), ClusterError> {
         self.expect("settings set readmission.most_ms=5000", &[]).map(drop)
     }
 
     /// Returns all processes of the cluster, running or not.
     pub fn processes(&self) -> Vec<Process> {
         let of = |role, count| (0..count).map(move |index| Process { role, index });
-        of(Role::Mdm, self.shape.mdm)
-            .chain(of(Role::Sds, self.shape.sds))
-            .chain(of(Role::Sdc, self.shape.sdc))
-            .collect()
+        of(Role::Mdm, self.spec.mdm).chain(of(Role::Sds, self.spec.sds)).chain(of(Role::Sdc, self.spec.sdc)).collect()
     }
 
     /// Starts all stopped processes and waits until the cluster is healthy.
@@ -175,9 +172,9 @@ impl Cluster {
     /// # Errors
     /// If a process does not start, or on timeout.
     pub fn up(&mut self) -> Result<(), ClusterError> {
-        let Shape { mdm, sds, sdc, .. } = &self.shape;
+        let ClusterSpec { mdm, sds, sdc, .. } = &self.spec;
         let (mdm, sds, sdc) = (mdm.to_string(), sds.to_string(), sdc.to_string());
-        let (dir, offset) = (self.shape.dir.display().to_string(), self.port_offset.to_string());
+        let (dir, offset) = (self.spec.dir.display().to_string(), self.port_offset.to_string());
         let flags = ["--dir", &dir, "--port-offset", &offset, "--no-mgmt", "--mdm", &mdm, "--sds", &sds, "--sdc", &sdc];
         let outcome = match self.network {
             None => self.expect("up --timeout 5m", &flags).map(drop),
@@ -201,7 +198,7 @@ impl Cluster {
                 Some(_) => Address::Unix(self.nbd_socket(index)),
             })
         };
-        (0..self.shape.sdc).map(map).collect()
+        (0..self.spec.sdc).map(map).collect()
     }
 
     /// Kills a process with SIGKILL and waits until it has exited.
@@ -230,9 +227,9 @@ impl Cluster {
     }
 
     fn wait_until_gone(&mut self, process: Process, found: &process::Running) -> Result<(), ClusterError> {
-        let gone = found.wait(DYING).map_err(failed(format!("wait for {process}")))?;
+        let gone = found.wait(EXIT_TIMEOUT).map_err(failed(format!("wait for {process}")))?;
         self.reap();
-        if gone { Ok(()) } else { Err(ClusterError::Undying(process)) }
+        if gone { Ok(()) } else { Err(ClusterError::DidNotExit(process)) }
     }
 
     /// Freezes a process with SIGSTOP, leaving its connections open.
@@ -257,7 +254,7 @@ impl Cluster {
     }
 
     /// Starts one process the way `up` would, and waits for its pid file: otherwise a following `up` would start it
-    /// again and hit a port conflict. If the process exits instead, [`Self::take_fallen`] reports that.
+    /// again and hit a port conflict. If the process exits instead, [`Self::take_crashed`] reports that.
     ///
     /// # Errors
     /// If the process cannot be spawned.
@@ -274,15 +271,15 @@ impl Cluster {
         self.children.push((process, child));
         self.expected.insert(process);
         let started = Instant::now();
-        while started.elapsed() < STARTING && self.find(process).is_none() && self.is_our_child(process) {
-            thread::sleep(STARTING_PERIOD);
+        while started.elapsed() < START_TIMEOUT && self.find(process).is_none() && self.is_our_child(process) {
+            thread::sleep(START_POLL_INTERVAL);
             self.reap();
         }
         Ok(())
     }
 
     /// Returns the processes that exited without being killed, with their last log lines. Each is reported once.
-    pub fn take_fallen(&mut self) -> Vec<(Process, String)> {
+    pub fn take_crashed(&mut self) -> Vec<(Process, String)> {
         self.reap();
         let started: BTreeSet<_> = self.children.iter().map(|(process, _)| *process).collect();
         let gone = |process: &Process| !started.contains(process) && self.find(*process).is_none();
@@ -322,7 +319,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If the query fails.
-    pub fn lost_servers(&self) -> Result<Vec<String>, ClusterError> {
+    pub fn down_servers(&self) -> Result<Vec<String>, ClusterError> {
         let rows = self.rows("sds list -o json --timeout 5s", &[])?;
         let lost = rows.iter().filter(|row| row["alive"] != true);
         Ok(lost.filter_map(|row| Some(row["name"].as_str()?.to_owned())).collect())
@@ -374,7 +371,7 @@ impl Cluster {
             match ask() {
                 Ok(()) => return Ok(()),
                 Err(error) if started.elapsed() > limit || stop() => return Err(error),
-                Err(_) => thread::sleep(LOOK_PERIOD),
+                Err(_) => thread::sleep(POLL_INTERVAL),
             }
         }
     }
@@ -420,14 +417,14 @@ impl Cluster {
     /// Returns a command for the `pflex` binary, which runs on `host` if processes have their own hosts.
     fn binary(&self, host: impl FnOnce() -> Host) -> Command {
         match &self.network {
-            None => Command::new(&self.shape.pflex),
-            Some(network) => network.command(host(), &self.shape.pflex),
+            None => Command::new(&self.spec.pflex),
+            Some(network) => network.command(host(), &self.spec.pflex),
         }
     }
 
     /// Sets a private environment, so that the command neither reads nor changes the user's client configuration.
     fn environment(&self, command: &mut Command) {
-        command.env_clear().env("HOME", &self.shape.dir).env("XDG_CONFIG_HOME", self.shape.dir.join("client"));
+        command.env_clear().env("HOME", &self.spec.dir).env("XDG_CONFIG_HOME", self.spec.dir.join("client"));
         for name in ["PFLEX_LOG", "RUST_BACKTRACE"] {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
@@ -440,7 +437,7 @@ impl Cluster {
     }
 
     fn process_dir(&self, process: Process) -> PathBuf {
-        self.shape.dir.join(process.to_string())
+        self.spec.dir.join(process.to_string())
     }
 
     fn config_file(&self, process: Process) -> PathBuf {
@@ -468,7 +465,7 @@ impl Cluster {
 
     /// Returns the cluster's directory.
     pub fn dir(&self) -> &Path {
-        &self.shape.dir
+        &self.spec.dir
     }
 }
 
@@ -483,9 +480,9 @@ impl Drop for Cluster {
             drop(child.wait());
         }
         if self.keep || thread::panicking() {
-            eprintln!("logs and data of the cluster are in {}", self.shape.dir.display());
-        } else if let Err(error) = fs::remove_dir_all(&self.shape.dir) {
-            eprintln!("warning: remove {}: {error}", self.shape.dir.display());
+            eprintln!("logs and data of the cluster are in {}", self.spec.dir.display());
+        } else if let Err(error) = fs::remove_dir_all(&self.spec.dir) {
+            eprintln!("warning: remove {}: {error}", self.spec.dir.display());
         }
     }
 }

@@ -13,8 +13,8 @@ const FIRST_LOCAL_PORT: u16 = 32_768;
 /// The highest port of `up`'s scheme without an offset.
 const HIGHEST_PORT: u16 = 9_799;
 /// Lower offsets could collide with services started by hand.
-const LEAST_OFFSET: u16 = 4_000;
-const MOST_OFFSET: u16 = FIRST_LOCAL_PORT - 1 - HIGHEST_PORT;
+const MIN_OFFSET: u16 = 4_000;
+const MAX_OFFSET: u16 = FIRST_LOCAL_PORT - 1 - HIGHEST_PORT;
 /// A prime, so that retries and concurrent runs spread over the range.
 const STRIDE: u64 = 1_237;
 
@@ -22,7 +22,7 @@ const STRIDE: u64 = 1_237;
 pub(super) fn offset(seed: u64, attempt: u16) -> u16 {
     let place =
         seed.wrapping_add(u64::from(std::process::id()).wrapping_mul(131)).wrapping_add(STRIDE * u64::from(attempt));
-    LEAST_OFFSET + (place % u64::from(MOST_OFFSET - LEAST_OFFSET)) as u16
+    MIN_OFFSET + (place % u64::from(MAX_OFFSET - MIN_OFFSET)) as u16
 }
 
 /// Returns the NBD address of the SDC with this index.
@@ -32,11 +32,11 @@ pub(super) fn nbd(offset: u16, index: u32) -> SocketAddr {
 
 /// Whether all ports of these processes are free.
 pub(super) fn are_free(processes: &[Process], offset: u16) -> bool {
-    let mut ports = processes.iter().flat_map(|process| of(*process));
+    let mut ports = processes.iter().flat_map(|process| ports_of(*process));
     ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port + offset)).is_ok())
 }
 
-fn of(process: Process) -> Vec<u16> {
+fn ports_of(process: Process) -> Vec<u16> {
     let (bases, step): (&[u16], u16) = match process.role {
         Role::Mdm => (&[port::API, port::RAFT], 10),
         Role::Sds => (&[port::DATA, port::SDS_CONTROL, port::SDS_MANAGEMENT], 1),
@@ -53,7 +53,7 @@ mod tests {
     fn offsets_leave_all_ports_below_the_local_range_and_differ() {
         let offsets: std::collections::BTreeSet<_> = (0..40).map(|attempt| offset(u64::MAX - 3, attempt)).collect();
         assert_eq!(offsets.len(), 40);
-        assert!(offsets.iter().all(|offset| offset + HIGHEST_PORT < FIRST_LOCAL_PORT && *offset >= LEAST_OFFSET));
+        assert!(offsets.iter().all(|offset| offset + HIGHEST_PORT < FIRST_LOCAL_PORT && *offset >= MIN_OFFSET));
     }
 
     #[test]

@@ -33,16 +33,16 @@ pub struct Block(pub u64);
 pub struct Value(pub u64);
 
 /// The size of each client's value range: enough for days, and readable, since client 3's 17th write is 3000000017.
-const VALUES_OF_A_CLIENT: u64 = 1_000_000_000;
+const VALUES_PER_CLIENT: u64 = 1_000_000_000;
 
 impl Value {
     /// A block that was never written: zeros.
     pub const INITIAL: Self = Self(0);
 
     /// The `count`th value of a client, both counted from 1.
-    pub fn of(client: u64, count: u64) -> Self {
-        debug_assert!(client > 0 && count < VALUES_OF_A_CLIENT, "the value would be in another client's range");
-        Self(client * VALUES_OF_A_CLIENT + count)
+    pub fn for_client(client: u64, count: u64) -> Self {
+        debug_assert!(client > 0 && count < VALUES_PER_CLIENT, "the value would be in another client's range");
+        Self(client * VALUES_PER_CLIENT + count)
     }
 }
 
@@ -50,7 +50,7 @@ impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::INITIAL => f.write_str("zeros"),
-            Self(value) => write!(f, "{}.{}", value / VALUES_OF_A_CLIENT, value % VALUES_OF_A_CLIENT),
+            Self(value) => write!(f, "{}.{}", value / VALUES_PER_CLIENT, value % VALUES_PER_CLIENT),
         }
     }
 }

@@ -106,11 +106,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
-        let first = recorder.invoke(ProcessId(1), Block(2), Action::Write(Value::of(1, 1)));
+        let first = recorder.invoke(ProcessId(1), Block(2), Action::Write(Value::for_client(1, 1)));
         let second = recorder.invoke(ProcessId(2), Block(2), Action::Read);
         recorder.fault("kill sds1");
         recorder.record(What::Unknown { op: first, why: "closed".into() });
-        recorder.record(What::Ok { op: second, content: Some(Content::Whole(Value::of(1, 1))) });
+        recorder.record(What::Ok { op: second, content: Some(Content::Whole(Value::for_client(1, 1))) });
         let events = recorder.events().unwrap();
         assert_eq!(load(&path).unwrap(), events);
         assert_eq!((first, second, events.len()), (OperationId(0), OperationId(1), 5));

@@ -16,7 +16,7 @@ pub struct Stall {
 /// Summarises the operations in flight at or after `from_us`, up to `now_us`. The latency of an operation that began
 /// earlier is counted from `from_us`.
 pub fn stall(events: &[Event], from_us: u64, now_us: u64) -> Stall {
-    let mut under_way: HashMap<OperationId, u64> = HashMap::new();
+    let mut in_flight: HashMap<OperationId, u64> = HashMap::new();
     let mut stall = Stall::default();
     let mut wait = |began_us: u64, ended_us: u64| {
         let waited = Duration::from_micros(ended_us.saturating_sub(began_us.max(from_us)));
@@ -25,10 +25,10 @@ pub fn stall(events: &[Event], from_us: u64, now_us: u64) -> Stall {
     for event in events {
         match &event.what {
             What::Invoke { op, .. } => {
-                under_way.insert(*op, event.at_us);
+                in_flight.insert(*op, event.at_us);
             }
             What::Ok { op, .. } | What::Fail { op, .. } | What::Unknown { op, .. } => {
-                let Some(began_us) = under_way.remove(op) else { continue };
+                let Some(began_us) = in_flight.remove(op) else { continue };
                 wait(began_us, event.at_us);
                 if let What::Fail { why, .. } | What::Unknown { why, .. } = &event.what
                     && event.at_us >= from_us
@@ -39,7 +39,7 @@ pub fn stall(events: &[Event], from_us: u64, now_us: u64) -> Stall {
             What::Fault { .. } => {}
         }
     }
-    for began_us in under_way.into_values() {
+    for began_us in in_flight.into_values() {
         wait(began_us, now_us);
     }
     stall
@@ -62,12 +62,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_still_waited_for_counts() {
+    fn an_operation_in_flight_counts() {
         assert_eq!(of(&[begin(1, 10), end(1, 20), begin(2, 30)], 0), 70);
     }
 
     #[test]
-    fn what_was_before_does_not() {
+    fn earlier_operations_do_not_count() {
         let events = [begin(1, 0), end(1, 40), begin(2, 41), end(2, 55), begin(3, 60), end(3, 62)];
         assert_eq!(of(&events, 50), 5);
         assert_eq!(of(&events, 0), 40);

@@ -26,7 +26,7 @@ const REP_INFO: u32 = 3;
 /// Replies with this bit set are refusals.
 const REP_ERROR: u32 = 1 << 31;
 /// No reply to `NBD_OPT_GO` is longer.
-const MOST_REPLY_BYTES: u32 = 64 << 10;
+const MAX_REPLY_BYTES: u32 = 64 << 10;
 const COMMAND_READ: u16 = 0;
 const COMMAND_WRITE: u16 = 1;
 const COMMAND_FLUSH: u16 = 3;
@@ -66,14 +66,14 @@ pub struct NbdClient {
 }
 
 impl NbdClient {
-    /// Connects and opens `export`. `patience` is the timeout for each later reply.
+    /// Connects and opens `export`. `timeout` is the timeout for each later reply.
     ///
     /// # Errors
     /// If connecting or the handshake fails; no request has been sent.
-    pub fn open(address: impl Into<Address>, export: &str, patience: Duration) -> Result<Self, NbdError> {
+    pub fn open(address: impl Into<Address>, export: &str, timeout: Duration) -> Result<Self, NbdError> {
         let mut stream = Stream::connect(&address.into())?;
-        stream.set_patience(HANDSHAKE_TIMEOUT)?;
-        let greeting: [u8; 18] = take(&mut stream)?;
+        stream.set_timeouts(HANDSHAKE_TIMEOUT)?;
+        let greeting: [u8; 18] = read_array(&mut stream)?;
         if &greeting[..8] != INIT_MAGIC || &greeting[8..16] != OPTION_MAGIC {
             return Err(NbdError::Protocol("the greeting is not fixed newstyle"));
         }
@@ -87,17 +87,17 @@ impl NbdClient {
         stream.write_all(&hello)?;
         let mut size = 0;
         loop {
-            match take_option_reply(&mut stream)? {
+            match read_option_reply(&mut stream)? {
                 (REP_ACK, _) => break,
                 // `NBD_INFO_EXPORT`: its type 0, the size, and flags.
-                (REP_INFO, info) if info.len() == 12 && info[..2] == [0, 0] => size = long(&info, 2),
+                (REP_INFO, info) if info.len() == 12 && info[..2] == [0, 0] => size = u64_at(&info, 2),
                 (kind, _) if kind & REP_ERROR != 0 => {
                     return Err(NbdError::Refused { export: export.to_owned(), kind });
                 }
                 _ => {} // information about the export, before the ACK
             }
         }
-        stream.set_patience(patience)?;
+        stream.set_timeouts(timeout)?;
         Ok(Self { stream, cookie: 0, size })
     }
 
@@ -111,7 +111,7 @@ impl NbdClient {
     /// # Errors
     /// If the connection or the request fails.
     pub fn read(&mut self, offset: u64, data: &mut [u8]) -> Result<(), NbdError> {
-        self.ask(COMMAND_READ, 0, offset, data.len() as u32, &[])?;
+        self.request(COMMAND_READ, 0, offset, data.len() as u32, &[])?;
         Ok(self.stream.read_exact(data)?)
     }
 
@@ -120,7 +120,7 @@ impl NbdClient {
     /// # Errors
     /// If the connection or the request fails. The write may still have executed, or may execute later.
     pub fn write(&mut self, offset: u64, data: &[u8], fua: bool) -> Result<(), NbdError> {
-        self.ask(COMMAND_WRITE, if fua { FLAG_FUA } else { 0 }, offset, data.len() as u32, data)
+        self.request(COMMAND_WRITE, if fua { FLAG_FUA } else { 0 }, offset, data.len() as u32, data)
     }
 
     /// Makes all acknowledged writes durable.
@@ -128,7 +128,7 @@ impl NbdClient {
     /// # Errors
     /// If the connection or the request fails.
     pub fn flush(&mut self) -> Result<(), NbdError> {
-        self.ask(COMMAND_FLUSH, 0, 0, 0, &[])
+        self.request(COMMAND_FLUSH, 0, 0, 0, &[])
     }
 
     /// Discards a range.
@@ -136,11 +136,11 @@ impl NbdClient {
     /// # Errors
     /// As for [`write`](Self::write).
     pub fn trim(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
-        self.ask(COMMAND_TRIM, 0, offset, length, &[])
+        self.request(COMMAND_TRIM, 0, offset, length, &[])
     }
 
     /// Sends a request and reads the header of its reply.
-    fn ask(&mut self, command: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
+    fn request(&mut self, command: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
         self.cookie += 1;
         let mut request = Vec::with_capacity(28 + data.len());
         request.extend(REQUEST_MAGIC.to_be_bytes());
@@ -151,43 +151,43 @@ impl NbdClient {
         request.extend(length.to_be_bytes());
         request.extend(data);
         self.stream.write_all(&request)?;
-        let reply: [u8; 16] = take(&mut self.stream)?;
-        if word(&reply, 0) != SIMPLE_REPLY_MAGIC {
+        let reply: [u8; 16] = read_array(&mut self.stream)?;
+        if u32_at(&reply, 0) != SIMPLE_REPLY_MAGIC {
             return Err(NbdError::Protocol("not a simple reply"));
         }
-        if long(&reply, 8) != self.cookie {
+        if u64_at(&reply, 8) != self.cookie {
             return Err(NbdError::Protocol("a reply to another request"));
         }
-        match word(&reply, 4) {
+        match u32_at(&reply, 4) {
             0 => Ok(()),
             error => Err(NbdError::Request(error)),
         }
     }
 }
 
-fn take<const N: usize>(stream: &mut impl io::Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(stream: &mut impl io::Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Reads one option reply, and returns its type and data.
-fn take_option_reply(stream: &mut Stream) -> Result<(u32, Vec<u8>), NbdError> {
-    let header: [u8; 20] = take(stream)?;
-    let length = word(&header, 16);
-    if long(&header, 0) != OPTION_REPLY_MAGIC || length > MOST_REPLY_BYTES {
+fn read_option_reply(stream: &mut Stream) -> Result<(u32, Vec<u8>), NbdError> {
+    let header: [u8; 20] = read_array(stream)?;
+    let length = u32_at(&header, 16);
+    if u64_at(&header, 0) != OPTION_REPLY_MAGIC || length > MAX_REPLY_BYTES {
         return Err(NbdError::Protocol("not a reply to an option"));
     }
     let mut data = Vec::new();
     let read = stream.take(length.into()).read_to_end(&mut data)?;
-    if read < length as usize { Err(NbdError::Protocol("truncated reply")) } else { Ok((word(&header, 12), data)) }
+    if read < length as usize { Err(NbdError::Protocol("truncated reply")) } else { Ok((u32_at(&header, 12), data)) }
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-fn long(bytes: &[u8], at: usize) -> u64 {
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 

@@ -16,9 +16,9 @@ fn server() -> SocketAddr {
     thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(b"NBDMAGICIHAVEOPT\x00\x03").unwrap();
-        let hello: [u8; 4 + 16 + 4] = take(&mut stream).unwrap();
-        let name: [u8; 1] = take(&mut stream).unwrap();
-        let _: [u8; 2] = take(&mut stream).unwrap();
+        let hello: [u8; 4 + 16 + 4] = read_array(&mut stream).unwrap();
+        let name: [u8; 1] = read_array(&mut stream).unwrap();
+        let _: [u8; 2] = read_array(&mut stream).unwrap();
         assert_eq!((&hello[4..12], &hello[12..16]), (&b"IHAVEOPT"[..], &[0, 0, 0, 7][..]));
         let mut reply = |kind: u32, data: &[u8]| {
             let mut bytes = OPTION_REPLY_MAGIC.to_be_bytes().to_vec();
@@ -32,8 +32,8 @@ fn server() -> SocketAddr {
         reply(3, &[0; 12]);
         reply(REP_ACK, &[]);
         let mut memory = vec![0_u8; SIZE];
-        while let Ok(request) = take::<28>(&mut stream) {
-            let (at, length) = (long(&request, 16) as usize, word(&request, 24) as usize);
+        while let Ok(request) = read_array::<28>(&mut stream) {
+            let (at, length) = (u64_at(&request, 16) as usize, u32_at(&request, 24) as usize);
             if request[7] == COMMAND_WRITE as u8 {
                 stream.read_exact(&mut memory[at..at + length]).unwrap();
             }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::{
     cluster::{Process, Role},
-    network::Fate,
+    network::PacketAction,
 };
 
 /// The processes from which a victim is partitioned.
@@ -54,7 +54,7 @@ impl Side {
 
 /// The direction of the affected packets, as seen from the victim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Direction {
     /// Both directions.
     Both,
     /// Packets sent by the victim.
@@ -65,15 +65,15 @@ pub enum Way {
 
 /// A network fault, described independently of a particular cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cut {
+pub struct NetworkFault {
     /// The peers whose links with the victim are affected.
-    pub with: Peers,
+    pub peers: Peers,
     /// The affected direction.
-    pub way: Way,
+    pub direction: Direction,
     /// The affected service port; `None` affects all traffic.
     pub port: Option<u16>,
     /// What becomes of the packets.
-    pub fate: Fate,
+    pub fate: PacketAction,
 }
 
 /// One direction of one broken link.
@@ -83,16 +83,16 @@ pub struct Link {
     pub from: Process,
     /// The receiver.
     pub to: Process,
-    /// As in [`Cut`].
+    /// As in [`NetworkFault`].
     pub port: Option<u16>,
-    /// As in [`Cut`].
-    pub fate: Fate,
+    /// As in [`NetworkFault`].
+    pub fate: PacketAction,
 }
 
-impl Cut {
+impl NetworkFault {
     /// Creates a fault that drops all packets between each victim and these peers.
-    pub const fn from(with: Peers) -> Self {
-        Self { with, way: Way::Both, port: None, fate: Fate::Dropped }
+    pub const fn from(peers: Peers) -> Self {
+        Self { peers, direction: Direction::Both, port: None, fate: PacketAction::Dropped }
     }
 
     /// Returns the links that this fault breaks for `victims`, without duplicates.
@@ -100,12 +100,12 @@ impl Cut {
         let link = |from, to| Link { from, to, port: self.port, fate: self.fate };
         let mut links = Vec::new();
         for &victim in victims {
-            for &other in all.iter().filter(|other| **other != victim && self.with.include(**other, victim, all)) {
+            for &other in all.iter().filter(|other| **other != victim && self.peers.include(**other, victim, all)) {
                 let (out, into) = (link(victim, other), link(other, victim));
-                match self.way {
-                    Way::Both => links.extend([out, into]),
-                    Way::Out => links.push(out),
-                    Way::In => links.push(into),
+                match self.direction {
+                    Direction::Both => links.extend([out, into]),
+                    Direction::Out => links.push(out),
+                    Direction::In => links.push(into),
                 }
             }
         }
@@ -134,21 +134,21 @@ impl Peers {
     }
 }
 
-impl Cut {
+impl NetworkFault {
     /// Returns a human-readable description of this fault applied to `victim`.
     pub fn describe(&self, victim: &dyn fmt::Display) -> String {
         let fate = match self.fate {
-            Fate::Dropped => "cut".to_owned(),
-            Fate::Refused => "reject".to_owned(),
-            Fate::Reset => "reset".to_owned(),
-            Fate::Lost { percent } => format!("lose {percent} %"),
+            PacketAction::Dropped => "cut".to_owned(),
+            PacketAction::Refused => "reject".to_owned(),
+            PacketAction::Reset => "reset".to_owned(),
+            PacketAction::Lost { percent } => format!("lose {percent} %"),
         };
         let port = self.port.map(|port| format!(" of port {port}")).unwrap_or_default();
-        let with = self.with;
-        match self.way {
-            Way::Both => format!("{fate}{port} between {victim} and {with}"),
-            Way::Out => format!("{fate}{port} from {victim} to {with}"),
-            Way::In => format!("{fate}{port} to {victim} from {with}"),
+        let with = self.peers;
+        match self.direction {
+            Direction::Both => format!("{fate}{port} between {victim} and {with}"),
+            Direction::Out => format!("{fate}{port} from {victim} to {with}"),
+            Direction::In => format!("{fate}{port} to {victim} from {with}"),
         }
     }
 }
@@ -188,49 +188,52 @@ mod tests {
 
     #[test]
     fn one_way_is_one_way() {
-        let cut = |way| Cut { way, ..Cut::from(Peers::One(sds(1))) }.links(&[sds(0)], &ALL);
-        assert_eq!(text(&cut(Way::Out)), "sds1>sds2");
-        assert_eq!(text(&cut(Way::In)), "sds2>sds1");
-        assert_eq!(text(&cut(Way::Both)), "sds1>sds2 sds2>sds1");
+        let cut =
+            |direction| NetworkFault { direction, ..NetworkFault::from(Peers::One(sds(1))) }.links(&[sds(0)], &ALL);
+        assert_eq!(text(&cut(Direction::Out)), "sds1>sds2");
+        assert_eq!(text(&cut(Direction::In)), "sds2>sds1");
+        assert_eq!(text(&cut(Direction::Both)), "sds1>sds2 sds2>sds1");
     }
 
     #[test]
     fn a_client_that_reaches_one_server_has_all_its_other_links() {
-        let links = Cut { way: Way::Out, ..Cut::from(Peers::AllBut(sds(2))) }.links(&[SDC], &ALL);
+        let links =
+            NetworkFault { direction: Direction::Out, ..NetworkFault::from(Peers::AllBut(sds(2))) }.links(&[SDC], &ALL);
         assert_eq!(text(&links), "sdc1>sds1 sdc1>sds2");
     }
 
     #[test]
     fn a_server_without_mdms_keeps_everybody_else() {
-        let links = Cut { way: Way::In, ..Cut::from(Peers::Every(Role::Mdm)) }.links(&[sds(0)], &ALL);
+        let links = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Every(Role::Mdm)) }
+            .links(&[sds(0)], &ALL);
         assert_eq!(text(&links), "mdm1>sds1 mdm2>sds1 mdm3>sds1");
     }
 
     #[test]
-    fn one_machine_does_not_hear_another() {
-        let cut = Cut { way: Way::In, ..Cut::from(Peers::Machine(1)) };
+    fn a_machine_is_partitioned_in_one_direction() {
+        let cut = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Machine(1)) };
         let links = cut.links(&[mdm(0), sds(0)], &ALL);
         assert_eq!(text(&links), "mdm2>mdm1 mdm2>sds1 sds2>mdm1 sds2>sds1");
     }
 
     #[test]
-    fn halves_hear_themselves_only() {
+    fn each_half_reaches_only_itself() {
         let side = Side { mdms: 0b001, servers: 0b011, clients: 0 };
-        let links = Cut::from(Peers::Across(side)).links(&ALL, &ALL);
+        let links = NetworkFault::from(Peers::Across(side)).links(&ALL, &ALL);
         let on_it = |process: Process| [mdm(0), sds(0), sds(1)].contains(&process);
         assert!(links.iter().all(|link| on_it(link.from) != on_it(link.to)), "{}", text(&links));
         assert_eq!(links.len(), 2 * 3 * 4);
     }
 
     #[test]
-    fn in_a_ring_each_hears_its_two_neighbours() {
+    fn in_a_ring_each_reaches_its_two_neighbours() {
         for step in 1..=3 {
-            let links = Cut::from(Peers::NoNeighbour { step }).links(&ALL, &ALL);
+            let links = NetworkFault::from(Peers::NoNeighbour { step }).links(&ALL, &ALL);
             for one in ALL {
                 assert_eq!(links.iter().filter(|link| link.to == one).count(), ALL.len() - 3, "step {step}, {one}");
             }
         }
-        let cut = text(&Cut::from(Peers::NoNeighbour { step: 1 }).links(&ALL, &ALL));
+        let cut = text(&NetworkFault::from(Peers::NoNeighbour { step: 1 }).links(&ALL, &ALL));
         assert!(!cut.contains("mdm1>mdm2") && !cut.contains("sdc1>mdm1") && cut.contains("mdm1>mdm3"), "{cut}");
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    cut::{Cut, Link},
+    cut::{Link, NetworkFault},
     schedule::{Edge, Fault, Round, Target},
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 
 /// Timeout for the cluster to become healthy after a round. Generous, because a slow machine or a long resync is not a
 /// violation; only a cluster that never heals is.
-const HEALING: Duration = Duration::from_secs(240);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 const TICK: Duration = Duration::from_millis(50);
 
 /// The fault injector of one run.
@@ -26,13 +26,13 @@ pub struct Nemesis<'a> {
     stop: &'a dyn Fn() -> bool,
     rough: bool,
     /// Product failures that the history does not show: processes that exited unexpectedly.
-    trouble: Vec<String>,
+    failures: Vec<String>,
 }
 
 impl<'a> Nemesis<'a> {
     /// Creates a nemesis. `stop` cuts waits short, but injected faults are still healed.
     pub fn new(cluster: &'a mut Cluster, recorder: &'a Recorder, rough: bool, stop: &'a dyn Fn() -> bool) -> Self {
-        Self { cluster, recorder, stop, rough, trouble: Vec::new() }
+        Self { cluster, recorder, stop, rough, failures: Vec::new() }
     }
 
     /// Runs one round: the quiet gap, the faults, and, unless `rough` is set, the wait until the cluster is healthy.
@@ -43,14 +43,14 @@ impl<'a> Nemesis<'a> {
         self.sleep_until(Instant::now() + Duration::from_millis(round.gap_ms));
         let started = Instant::now();
         // Remember each fault's victim: the leader at the end of a fault differs from the one at its start.
-        let mut victims: Vec<Option<Process>> = vec![None; round.hurts.len()];
+        let mut victims: Vec<Option<Process>> = vec![None; round.faults.len()];
         // The links broken by each fault. Overlapping faults break the union of their links.
-        let mut broken = vec![Vec::new(); round.hurts.len()];
+        let mut broken = vec![Vec::new(); round.faults.len()];
         for (at_ms, edge) in round.timeline() {
             self.sleep_until(started + Duration::from_millis(at_ms));
             let (Edge::Begin(index) | Edge::End(index)) = edge;
-            let hurt = &round.hurts[index];
-            if let Fault::Cut(cut) = hurt.fault {
+            let hurt = &round.faults[index];
+            if let Fault::Network(cut) = hurt.fault {
                 broken[index] = match edge {
                     Edge::Begin(_) => self.links(&cut, hurt.target),
                     Edge::End(_) => Vec::new(),
@@ -65,7 +65,7 @@ impl<'a> Nemesis<'a> {
                     self.recorder.fault(hurt.to_string());
                     self.cluster.kill_all()?;
                 }
-                (Edge::End(_), Target::All) => self.mend()?,
+                (Edge::End(_), Target::All) => self.heal()?,
                 (Edge::Begin(_), Target::Leader | Target::Sds(_) | Target::Sdc(_)) => {
                     // Skip this fault if another fault of the round already has the same victim.
                     victims[index] = self.victim(hurt.target).filter(|victim| !victims.contains(&Some(*victim)));
@@ -80,14 +80,14 @@ impl<'a> Nemesis<'a> {
                 }
             }
         }
-        self.notice_fallen();
+        self.record_crashes();
         if !self.rough {
             self.wait_until_healthy()?;
         }
         Ok(())
     }
 
-    fn links(&self, cut: &Cut, target: Target) -> Vec<Link> {
+    fn links(&self, cut: &NetworkFault, target: Target) -> Vec<Link> {
         let all = self.cluster.processes();
         let victims: Vec<_> = match target {
             Target::All => all.clone(),
@@ -118,10 +118,10 @@ impl<'a> Nemesis<'a> {
                 self.recorder.fault(format!("pause {victim}"));
                 ("paused", self.cluster.pause(victim))
             }
-            Fault::Cut(_) => return Ok(()),
+            Fault::Network(_) => return Ok(()),
         };
         match done {
-            // The process had already exited; `notice_fallen` reports that.
+            // The process had already exited; `record_crashes` reports that.
             Err(ClusterError::NotRunning(_)) => Ok(()),
             done => {
                 self.recorder.fault(format!("{victim} is {word}"));
@@ -143,7 +143,7 @@ impl<'a> Nemesis<'a> {
                     done => done,
                 }
             }
-            Fault::Cut(_) => Ok(()),
+            Fault::Network(_) => Ok(()),
         }
     }
 
@@ -151,8 +151,8 @@ impl<'a> Nemesis<'a> {
     ///
     /// # Errors
     /// If the cluster does not recover.
-    pub fn mend(&mut self) -> Result<(), ClusterError> {
-        self.notice_fallen();
+    pub fn heal(&mut self) -> Result<(), ClusterError> {
+        self.record_crashes();
         self.cluster.heal()?;
         self.recorder.fault("up");
         self.cluster.up()?;
@@ -166,10 +166,10 @@ impl<'a> Nemesis<'a> {
         loop {
             match self.cluster.wait_until_healthy(TICK * 20, self.stop) {
                 Ok(()) => break,
-                Err(error) if started.elapsed() > HEALING => return Err(error),
+                Err(error) if started.elapsed() > RECOVERY_TIMEOUT => return Err(error),
                 Err(_) if (self.stop)() => return Ok(()),
                 Err(_) => {
-                    if self.notice_fallen() {
+                    if self.record_crashes() {
                         self.cluster.up()?;
                     }
                 }
@@ -180,11 +180,11 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Records the processes that exited unexpectedly, and returns whether there were any.
-    fn notice_fallen(&mut self) -> bool {
-        let fallen = self.cluster.take_fallen();
+    fn record_crashes(&mut self) -> bool {
+        let fallen = self.cluster.take_crashed();
         for (process, words) in &fallen {
             self.recorder.fault(format!("{process} exited unexpectedly"));
-            self.trouble.push(format!("{process} exited unexpectedly; the end of its log:\n{words}"));
+            self.failures.push(format!("{process} exited unexpectedly; the end of its log:\n{words}"));
         }
         !fallen.is_empty()
     }
@@ -194,8 +194,8 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Returns the product failures that the history does not show.
-    pub fn into_trouble(self) -> Vec<String> {
-        self.trouble
+    pub fn into_failures(self) -> Vec<String> {
+        self.failures
     }
 
     fn sleep_until(&self, at: Instant) {

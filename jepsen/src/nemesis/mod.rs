@@ -10,6 +10,6 @@ mod cut;
 mod driver;
 mod schedule;
 
-pub use cut::{Cut, Link, Peers, Side, Way};
+pub use cut::{Direction, Link, NetworkFault, Peers, Side};
 pub use driver::Nemesis;
 pub use schedule::{Fault, Round, Schedule, Target};

@@ -5,10 +5,10 @@ use std::fmt;
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::cut::{Cut, Peers, Side, Way};
+use super::cut::{Direction, NetworkFault, Peers, Side};
 use crate::{
     cluster::{Process, Role, port},
-    network::Fate,
+    network::PacketAction,
 };
 
 /// The process or processes that a fault hits.
@@ -32,12 +32,12 @@ pub enum Fault {
     /// SIGSTOP, and SIGCONT at the end.
     Pause,
     /// A network fault, healed at the end. Requires a separate host for each process.
-    Cut(Cut),
+    Network(NetworkFault),
 }
 
 /// One scheduled fault, with times relative to the start of its round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Hurt {
+pub struct ScheduledFault {
     /// The kind of fault.
     pub fault: Fault,
     /// The process or processes that the fault hits.
@@ -54,7 +54,7 @@ pub struct Round {
     /// The fault-free time before the round.
     pub gap_ms: u64,
     /// The faults of the round.
-    pub hurts: Vec<Hurt>,
+    pub faults: Vec<ScheduledFault>,
 }
 
 /// The start or end of the fault with this index. `Begin` sorts first, so a zero-length fault starts before it ends.
@@ -66,26 +66,27 @@ pub(super) enum Edge {
 
 impl Round {
     /// A round of one fault.
-    pub fn one(gap_ms: u64, fault: Fault, target: Target, duration_ms: u64) -> Self {
-        Self { gap_ms, hurts: vec![Hurt { fault, target, from_ms: 0, until_ms: duration_ms }] }
+    pub fn single(gap_ms: u64, fault: Fault, target: Target, duration_ms: u64) -> Self {
+        Self { gap_ms, faults: vec![ScheduledFault { fault, target, from_ms: 0, until_ms: duration_ms }] }
     }
 
     /// Returns the starts and ends of all faults, sorted by time.
     pub(super) fn timeline(&self) -> Vec<(u64, Edge)> {
-        let edges =
-            |(index, hurt): (usize, &Hurt)| [(hurt.from_ms, Edge::Begin(index)), (hurt.until_ms, Edge::End(index))];
-        let mut all: Vec<_> = self.hurts.iter().enumerate().flat_map(edges).collect();
+        let edges = |(index, hurt): (usize, &ScheduledFault)| {
+            [(hurt.from_ms, Edge::Begin(index)), (hurt.until_ms, Edge::End(index))]
+        };
+        let mut all: Vec<_> = self.faults.iter().enumerate().flat_map(edges).collect();
         all.sort_unstable();
         all
     }
 }
 
-impl fmt::Display for Hurt {
+impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.fault {
             Fault::Kill => write!(f, "kill {}", self.target),
             Fault::Pause => write!(f, "pause {}", self.target),
-            Fault::Cut(cut) => f.write_str(&cut.describe(&self.target)),
+            Fault::Network(cut) => f.write_str(&cut.describe(&self.target)),
         }
     }
 }
@@ -123,64 +124,69 @@ impl Schedule {
         Self { hosts: true, ..self }
     }
 
-    fn hurt(&mut self, fault: Fault, target: Target) -> Hurt {
+    fn schedule_fault(&mut self, fault: Fault, target: Target) -> ScheduledFault {
         let from_ms = self.random.random_range(0..2_000);
         // Durations lie on both sides of the 3 s heartbeat timeout after which a server is declared down.
         let lasts_ms = match (fault, target) {
             (Fault::Pause, _) => self.random.random_range(2_000..6_000),
             (Fault::Kill, Target::All) => self.random.random_range(0..1_000),
             (Fault::Kill, _) => self.random.random_range(200..7_000),
-            (Fault::Cut(_), _) => self.random.random_range(500..12_000),
+            (Fault::Network(_), _) => self.random.random_range(500..12_000),
         };
-        Hurt { fault, target, from_ms, until_ms: from_ms + lasts_ms }
+        ScheduledFault { fault, target, from_ms, until_ms: from_ms + lasts_ms }
     }
 
-    fn storage(&mut self, sds: u32) -> Hurt {
+    fn storage_fault(&mut self, sds: u32) -> ScheduledFault {
         let fault = *[Fault::Kill, Fault::Pause].choose(&mut self.random).expect("not empty");
-        self.hurt(fault, Target::Sds(sds))
+        self.schedule_fault(fault, Target::Sds(sds))
     }
 
-    fn control(&mut self) -> Hurt {
+    fn control_fault(&mut self) -> ScheduledFault {
         let sdc = Target::Sdc(self.random.random_range(0..self.sdcs));
         match self.random.random_range(0..6) {
-            0 | 1 => self.hurt(Fault::Kill, Target::Leader),
-            2 => self.hurt(Fault::Pause, Target::Leader),
-            3 => self.hurt(Fault::Pause, sdc),
-            _ => self.hurt(Fault::Kill, sdc),
+            0 | 1 => self.schedule_fault(Fault::Kill, Target::Leader),
+            2 => self.schedule_fault(Fault::Pause, Target::Leader),
+            3 => self.schedule_fault(Fault::Pause, sdc),
+            _ => self.schedule_fault(Fault::Kill, sdc),
         }
     }
 
-    fn cut(&mut self, sds: u32) -> Hurt {
+    fn network_fault(&mut self, sds: u32) -> ScheduledFault {
         let server = |index| Process { role: Role::Sds, index: index % self.sds };
         let other = server(sds + 1);
         let sdc = Target::Sdc(self.random.random_range(0..self.sdcs));
-        let way = *[Way::Both, Way::Out, Way::In].choose(&mut self.random).expect("not empty");
-        let (target, with, port, way) = match self.random.random_range(0..12) {
-            0 | 1 => (Target::Leader, Peers::Every(Role::Mdm), Some(port::RAFT), way),
-            2 => (Target::Leader, Peers::All, None, way),
-            3 => (Target::Sds(sds), Peers::One(other), None, way),
-            4 => (Target::Sds(sds), Peers::Every(Role::Sds), Some(port::DATA), way),
-            5 => (Target::Sds(sds), Peers::Every(Role::Mdm), None, way),
-            6 => (Target::Sds(sds), Peers::All, None, way),
-            7 => (sdc, Peers::One(server(sds)), None, way),
-            8 => (sdc, Peers::Every(Role::Mdm), None, way),
+        let direction = *[Direction::Both, Direction::Out, Direction::In].choose(&mut self.random).expect("not empty");
+        let (target, peers, port, direction) = match self.random.random_range(0..12) {
+            0 | 1 => (Target::Leader, Peers::Every(Role::Mdm), Some(port::RAFT), direction),
+            2 => (Target::Leader, Peers::All, None, direction),
+            3 => (Target::Sds(sds), Peers::One(other), None, direction),
+            4 => (Target::Sds(sds), Peers::Every(Role::Sds), Some(port::DATA), direction),
+            5 => (Target::Sds(sds), Peers::Every(Role::Mdm), None, direction),
+            6 => (Target::Sds(sds), Peers::All, None, direction),
+            7 => (sdc, Peers::One(server(sds)), None, direction),
+            8 => (sdc, Peers::Every(Role::Mdm), None, direction),
             9 => {
                 let mut bits = || self.random.random_range(0..8);
-                (Target::All, Peers::Across(Side { mdms: bits(), servers: bits(), clients: 0 }), None, Way::Both)
+                (Target::All, Peers::Across(Side { mdms: bits(), servers: bits(), clients: 0 }), None, Direction::Both)
             }
-            10 => (Target::All, Peers::NoNeighbour { step: self.random.random_range(1..4) }, None, Way::Both),
+            10 => (Target::All, Peers::NoNeighbour { step: self.random.random_range(1..4) }, None, Direction::Both),
             _ => {
                 let percent = self.random.random_range(1..40);
-                let cut = Cut { with: Peers::All, way: Way::Both, port: None, fate: Fate::Lost { percent } };
+                let cut = NetworkFault {
+                    peers: Peers::All,
+                    direction: Direction::Both,
+                    port: None,
+                    fate: PacketAction::Lost { percent },
+                };
                 let target =
                     *[Target::All, Target::Sds(sds), Target::Leader].choose(&mut self.random).expect("not empty");
-                return self.hurt(Fault::Cut(cut), target);
+                return self.schedule_fault(Fault::Network(cut), target);
             }
         };
-        // No `Fate::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no promise
+        // No `PacketAction::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no promise
         // there.
-        let fate = if self.random.random_bool(0.25) { Fate::Refused } else { Fate::Dropped };
-        self.hurt(Fault::Cut(Cut { with, way, port, fate }), target)
+        let fate = if self.random.random_bool(0.25) { PacketAction::Refused } else { PacketAction::Dropped };
+        self.schedule_fault(Fault::Network(NetworkFault { peers, direction, port, fate }), target)
     }
 }
 
@@ -191,26 +197,26 @@ impl Iterator for Schedule {
         let gap_ms = self.random.random_range(500..4_000);
         let sds = self.random.random_range(0..self.sds);
         if self.hosts && self.random.random_range(0..3) > 0 {
-            return Some(Round { gap_ms, hurts: vec![self.cut(sds)] });
+            return Some(Round { gap_ms, faults: vec![self.network_fault(sds)] });
         }
-        let mut hurts = match self.random.random_range(0..10) {
-            0 if self.hosts => vec![self.control()],
-            0 => vec![self.hurt(Fault::Kill, Target::All)],
-            1 | 2 => vec![self.control()],
-            3..=5 => vec![self.storage(sds)],
-            _ => vec![self.storage(sds), self.control()],
+        let mut faults = match self.random.random_range(0..10) {
+            0 if self.hosts => vec![self.control_fault()],
+            0 => vec![self.schedule_fault(Fault::Kill, Target::All)],
+            1 | 2 => vec![self.control_fault()],
+            3..=5 => vec![self.storage_fault(sds)],
+            _ => vec![self.storage_fault(sds), self.control_fault()],
         };
-        let is_storage = matches!(hurts[0].target, Target::Sds(_));
+        let is_storage = matches!(faults[0].target, Target::Sds(_));
         if self.rough && is_storage && self.sds > 1 && self.random.random_bool(0.6) {
             // Hit a second server while the first is down or still resyncing.
             let other = (sds + self.random.random_range(1..self.sds)) % self.sds;
-            let mut second = self.storage(other);
+            let mut second = self.storage_fault(other);
             let later = self.random.random_range(0..5_000);
             second.from_ms += later;
             second.until_ms += later;
-            hurts.push(second);
+            faults.push(second);
         }
-        Some(Round { gap_ms, hurts })
+        Some(Round { gap_ms, faults })
     }
 }
 
@@ -227,18 +233,18 @@ mod tests {
 
     #[test]
     fn a_fault_without_duration_begins_before_it_ends() {
-        let timeline = Round::one(0, Fault::Kill, Target::All, 0).timeline();
+        let timeline = Round::single(0, Fault::Kill, Target::All, 0).timeline();
         assert_eq!(timeline, [(0, Edge::Begin(0)), (0, Edge::End(0))]);
     }
 
     #[test]
-    fn a_round_hurts_no_more_than_one_server_and_one_other_unless_rough() {
-        let servers = |round: &Round| round.hurts.iter().filter(|hurt| matches!(hurt.target, Target::Sds(_))).count();
+    fn a_round_hits_at_most_one_server_and_one_other_process_unless_rough() {
+        let servers = |round: &Round| round.faults.iter().filter(|hurt| matches!(hurt.target, Target::Sds(_))).count();
         for seed in 0..20 {
             for round in Schedule::new(seed, 3, 2, false).take(100) {
-                assert!(servers(&round) <= 1 && round.hurts.len() - servers(&round) <= 1, "seed {seed}: {round:?}");
-                let everybody = round.hurts.iter().any(|hurt| hurt.target == Target::All);
-                assert!(!everybody || round.hurts.len() == 1, "seed {seed}: {round:?}");
+                assert!(servers(&round) <= 1 && round.faults.len() - servers(&round) <= 1, "seed {seed}: {round:?}");
+                let everybody = round.faults.iter().any(|hurt| hurt.target == Target::All);
+                assert!(!everybody || round.faults.len() == 1, "seed {seed}: {round:?}");
             }
         }
         assert!(Schedule::new(1, 3, 2, true).take(100).any(|round| servers(&round) == 2));
@@ -247,7 +253,7 @@ mod tests {
     #[test]
     fn on_hosts_links_break_in_every_way_and_nobody_kills_all() {
         let hurts: Vec<_> =
-            Schedule::new(5, 3, 2, false).on_hosts().take(5_000).flat_map(|round| round.hurts).collect();
+            Schedule::new(5, 3, 2, false).on_hosts().take(5_000).flat_map(|round| round.faults).collect();
         assert!(!hurts.iter().any(|hurt| (hurt.fault, hurt.target) == (Fault::Kill, Target::All)));
         let said: Vec<_> = hurts.iter().map(ToString::to_string).collect();
         for what in [
@@ -264,7 +270,7 @@ mod tests {
         assert!(
             !Schedule::new(5, 3, 2, false)
                 .take(500)
-                .any(|round| { round.hurts.iter().any(|hurt| matches!(hurt.fault, Fault::Cut(_))) })
+                .any(|round| { round.faults.iter().any(|hurt| matches!(hurt.fault, Fault::Network(_))) })
         );
     }
 
@@ -273,8 +279,8 @@ mod tests {
         for round in Schedule::new(3, 3, 2, true).take(200) {
             let timeline = round.timeline();
             assert!(timeline.is_sorted());
-            assert_eq!(timeline.len(), 2 * round.hurts.len());
-            assert!(round.hurts.iter().all(|hurt| hurt.from_ms <= hurt.until_ms));
+            assert_eq!(timeline.len(), 2 * round.faults.len());
+            assert!(round.faults.iter().all(|hurt| hurt.from_ms <= hurt.until_ms));
         }
     }
 }

@@ -34,7 +34,7 @@ impl Run {
     pub(super) fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let pid = std::process::id();
-        Self { pid, since: began(pid).unwrap_or(0), count: COUNT.fetch_add(1, Ordering::Relaxed) }
+        Self { pid, since: start_time(pid).unwrap_or(0), count: COUNT.fetch_add(1, Ordering::Relaxed) }
     }
 
     pub(super) fn namespace(self, host: &str) -> String {
@@ -42,7 +42,7 @@ impl Run {
     }
 
     /// Parses the run from a namespace's name. Returns `None` if the namespace is not from this harness.
-    fn of(namespace: &str) -> Option<Self> {
+    fn from_namespace(namespace: &str) -> Option<Self> {
         let mut parts = namespace.strip_prefix(PREFIX)?.strip_prefix('-')?.splitn(4, '-');
         let (pid, since, count) = (parts.next()?, parts.next()?, parts.next()?);
         parts.next()?;
@@ -50,7 +50,7 @@ impl Run {
     }
 
     fn is_alive(self) -> bool {
-        began(self.pid) == Some(self.since)
+        start_time(self.pid) == Some(self.since)
     }
 
     /// Returns the id of a run by an earlier process with the same pid.
@@ -62,7 +62,7 @@ impl Run {
 
 /// Returns a process's start time (`proc(5)`, field 22 of `stat`). Field 2 may contain anything, so skip to the last
 /// `)`.
-fn began(pid: u32) -> Option<u64> {
+fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
@@ -91,7 +91,7 @@ pub(super) fn remove_leftovers() -> Result<(), NetworkError> {
         // No namespace was ever made on this machine.
         Err(_) => return Ok(()),
     };
-    let left: Vec<_> = names.filter(|name| Run::of(name).is_some_and(|run| !run.is_alive())).collect();
+    let left: Vec<_> = names.filter(|name| Run::from_namespace(name).is_some_and(|run| !run.is_alive())).collect();
     if !left.is_empty() {
         spawn(remover(left.into_iter()).stdin(Stdio::null())).map(Guard)?;
     }
@@ -115,18 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_tells_whose_it_is() {
+    fn a_namespace_name_identifies_its_run() {
         let run = Run::new();
-        assert_eq!(Run::of(&run.namespace("mdm-0")), Some(run));
+        assert_eq!(Run::from_namespace(&run.namespace("mdm-0")), Some(run));
         assert!(run.is_alive());
         assert!(!run.of_a_dead_process().is_alive());
         assert_ne!(Run::new(), run);
     }
 
     #[test]
-    fn other_namespaces_are_nobodys() {
+    fn foreign_namespaces_belong_to_no_run() {
         for name in ["pflex", "pflex-jepsen", "pflex-jepsen-1-2-x", "pflex-jepsen-1-2-3", "my-pflex-jepsen-1-2-3-a"] {
-            assert_eq!(Run::of(name), None, "{name}");
+            assert_eq!(Run::from_namespace(name), None, "{name}");
         }
     }
 }

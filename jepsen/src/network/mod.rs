@@ -18,7 +18,7 @@ use std::{
 };
 
 use guard::{Guard, Run};
-pub use rules::{Fate, Host, Rule};
+pub use rules::{Host, PacketAction, Rule};
 
 /// The host name of the router's namespace.
 const ROUTER: &str = "router";
@@ -47,11 +47,11 @@ pub enum NetworkError {
         said: String,
     },
     /// More hosts than addresses.
-    #[error("{0} hosts are more than {MOST_HOSTS}")]
+    #[error("{0} hosts are more than {MAX_HOSTS}")]
     TooMany(usize),
 }
 
-const MOST_HOSTS: usize = 200;
+const MAX_HOSTS: usize = 200;
 
 /// A set of hosts that can all reach one another until rules break links.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Network {
     /// # Errors
     /// If namespaces cannot be created here; nothing is left behind.
     pub fn create(names: Vec<String>) -> Result<Self, NetworkError> {
-        if names.len() > MOST_HOSTS {
+        if names.len() > MAX_HOSTS {
             return Err(NetworkError::TooMany(names.len()));
         }
         guard::remove_leftovers()?;
@@ -77,7 +77,7 @@ impl Network {
         // Start the guard before creating any namespace, so that no signal can leak one.
         let guard = Guard::start(all())?;
         let added: String = all().map(|namespace| format!("netns add {namespace}\n")).collect();
-        feed(tool("ip").args(["-batch", "-"]), &added)?;
+        run_with_input(tool("ip").args(["-batch", "-"]), &added)?;
         let network = Self { run, names, _guard: guard };
         network.join_hosts()?;
         Ok(network)
@@ -89,7 +89,8 @@ impl Network {
     /// The reason why it does not.
     pub fn is_allowed() -> Result<(), NetworkError> {
         let network = Self::create(vec!["a".to_owned(), "b".to_owned()])?;
-        let fates = [Fate::Dropped, Fate::Refused, Fate::Reset, Fate::Lost { percent: 50 }];
+        let fates =
+            [PacketAction::Dropped, PacketAction::Refused, PacketAction::Reset, PacketAction::Lost { percent: 50 }];
         let rule = |fate| Rule { from: Host(0), to: Host(1), port: Some(1), fate };
         network.set_rules(&fates.map(rule))
     }
@@ -106,7 +107,7 @@ impl Network {
             links += &format!("link add name {port} type veth peer name eth0 netns {namespace}\n");
             links += &format!("link set {port} up\nroute add {address}/32 dev {port}\n");
         }
-        feed(tool("ip").args(["-n", &router, "-batch", "-"]), &links)?;
+        run_with_input(tool("ip").args(["-n", &router, "-batch", "-"]), &links)?;
         for (host, name) in self.hosts() {
             let address = host.address();
             let own = format!(
@@ -114,9 +115,9 @@ impl Network {
                  route add {gateway}/32 dev eth0\nroute add {} via {gateway}\n",
                 rules::NETWORK
             );
-            feed(tool("ip").args(["-n", &self.run.namespace(name), "-batch", "-"]), &own)?;
+            run_with_input(tool("ip").args(["-n", &self.run.namespace(name), "-batch", "-"]), &own)?;
         }
-        feed(self.inside(ROUTER, "tee").arg("/proc/sys/net/ipv4/ip_forward"), "1")
+        run_with_input(self.inside(ROUTER, "tee").arg("/proc/sys/net/ipv4/ip_forward"), "1")
     }
 
     fn hosts(&self) -> impl Iterator<Item = (Host, &str)> {
@@ -128,7 +129,7 @@ impl Network {
     /// # Errors
     /// If the kernel rejects the rules; the previous rules then stay in effect.
     pub fn set_rules(&self, rules: &[Rule]) -> Result<(), NetworkError> {
-        feed(self.inside(ROUTER, "nft").args(["-f", "-"]), &rules::table(rules))
+        run_with_input(self.inside(ROUTER, "nft").args(["-f", "-"]), &rules::table(rules))
     }
 
     /// Returns a command that runs `program` on `host`. `nsenter` execs the program, so the child's pid is the
@@ -154,7 +155,7 @@ fn tool(program: &str) -> Command {
 }
 
 /// Runs a command to completion with `input` on its stdin. Fails unless the command succeeds.
-fn feed(command: &mut Command, input: &str) -> Result<(), NetworkError> {
+fn run_with_input(command: &mut Command, input: &str) -> Result<(), NetworkError> {
     let text = words(command).join(" ");
     let program = words(command).remove(0);
     let failed = |source| NetworkError::Program { program: program.clone(), source };

@@ -21,7 +21,7 @@ impl Host {
 
 /// What the router does with a matching packet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Fate {
+pub enum PacketAction {
     /// Drop the packet silently, like a broken cable or a dropping firewall.
     Dropped,
     /// Reject the packet with ICMP "port unreachable". New connections are refused immediately, as by a dead process
@@ -46,7 +46,7 @@ pub struct Rule {
     /// If set, matches only TCP packets with this source or destination port.
     pub port: Option<u16>,
     /// What happens to matching packets.
-    pub fate: Fate,
+    pub fate: PacketAction,
 }
 
 /// Returns the `nft` script that replaces all rules with these. The first matching rule decides.
@@ -57,10 +57,10 @@ pub(super) fn table(rules: &[Rule]) -> String {
     for rule in rules {
         let (from, to) = (rule.from.address(), rule.to.address());
         let fate = match rule.fate {
-            Fate::Dropped => "drop".to_owned(),
-            Fate::Refused => "reject".to_owned(),
-            Fate::Reset => "meta l4proto tcp reject with tcp reset".to_owned(),
-            Fate::Lost { percent } => format!("numgen random mod 100 < {percent} drop"),
+            PacketAction::Dropped => "drop".to_owned(),
+            PacketAction::Refused => "reject".to_owned(),
+            PacketAction::Reset => "meta l4proto tcp reject with tcp reset".to_owned(),
+            PacketAction::Lost { percent } => format!("numgen random mod 100 < {percent} drop"),
         };
         let services = match rule.port {
             None => vec![String::new()],
@@ -86,13 +86,13 @@ mod tests {
 
     #[test]
     fn a_rule_is_for_one_direction_of_one_link() {
-        let rule = Rule { from: Host(0), to: Host(4), port: None, fate: Fate::Dropped };
+        let rule = Rule { from: Host(0), to: Host(4), port: None, fate: PacketAction::Dropped };
         assert_eq!(lines(&[rule]), ["ip saddr 10.77.0.1 ip daddr 10.77.0.5 drop"]);
     }
 
     #[test]
     fn a_service_is_cut_whoever_of_the_two_has_it() {
-        let rule = Rule { from: Host(1), to: Host(0), port: Some(8002), fate: Fate::Refused };
+        let rule = Rule { from: Host(1), to: Host(0), port: Some(8002), fate: PacketAction::Refused };
         let link = "ip saddr 10.77.0.2 ip daddr 10.77.0.1";
         assert_eq!(lines(&[rule]), [format!("{link} tcp dport 8002 reject"), format!("{link} tcp sport 8002 reject")]);
     }

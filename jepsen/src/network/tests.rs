@@ -38,17 +38,17 @@ impl Peer {
             command.args(["-c", PEER]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python3 is there");
         let said = BufReader::new(child.stdout.take().expect("piped"));
         let mut peer = Self { child, said };
-        assert_eq!(peer.hears(), "ready");
+        assert_eq!(peer.next_line(), "ready");
         peer
     }
 
-    fn tell(&mut self, what: &str, to: Host, word: &str) {
+    fn send(&mut self, what: &str, to: Host, word: &str) {
         let input = self.child.stdin.as_mut().expect("piped");
         writeln!(input, "{what} {} {word}", to.address()).expect("it listens");
     }
 
     /// Waits for the peer's next line of output.
-    fn hears(&mut self) -> String {
+    fn next_line(&mut self) -> String {
         let mut line = String::new();
         self.said.read_line(&mut line).expect("text");
         line.trim().to_owned()
@@ -79,47 +79,47 @@ const B: Host = Host(1);
 #[test]
 fn a_cut_direction_lets_nothing_through_until_it_is_healed() {
     let Some((network, mut a, mut b)) = two_hosts() else { return };
-    a.tell("send", B, "before");
-    assert_eq!(b.hears(), "before");
-    network.set_rules(&[Rule { from: A, to: B, port: None, fate: Fate::Dropped }]).unwrap();
-    a.tell("send", B, "cut");
-    b.tell("send", A, "other-direction");
-    assert_eq!(a.hears(), "other-direction");
+    a.send("send", B, "before");
+    assert_eq!(b.next_line(), "before");
+    network.set_rules(&[Rule { from: A, to: B, port: None, fate: PacketAction::Dropped }]).unwrap();
+    a.send("send", B, "cut");
+    b.send("send", A, "other-direction");
+    assert_eq!(a.next_line(), "other-direction");
     // The peer handles commands in order, so this reply proves that the datagram was sent.
-    a.tell("connect", A, "8001");
-    assert_eq!(a.hears(), "connected");
+    a.send("connect", A, "8001");
+    assert_eq!(a.next_line(), "connected");
     network.set_rules(&[]).unwrap();
-    a.tell("send", B, "healed");
-    assert_eq!(b.hears(), "healed", "what was sent while the link was cut never comes");
+    a.send("send", B, "healed");
+    assert_eq!(b.next_line(), "healed", "what was sent while the link was cut never comes");
 }
 
 #[test]
 fn a_rejected_service_is_refused_and_others_are_served() {
     let Some((network, mut a, _b)) = two_hosts() else { return };
-    for fate in [Fate::Refused, Fate::Reset] {
+    for fate in [PacketAction::Refused, PacketAction::Reset] {
         network.set_rules(&[Rule { from: A, to: B, port: Some(8002), fate }]).unwrap();
-        a.tell("connect", B, "8002");
-        assert_eq!(a.hears(), "ConnectionRefusedError");
-        a.tell("connect", B, "8001");
-        assert_eq!(a.hears(), "connected");
+        a.send("connect", B, "8002");
+        assert_eq!(a.next_line(), "ConnectionRefusedError");
+        a.send("connect", B, "8001");
+        assert_eq!(a.next_line(), "connected");
         network.set_rules(&[]).unwrap();
-        a.tell("connect", B, "8002");
-        assert_eq!(a.hears(), "connected");
+        a.send("connect", B, "8002");
+        assert_eq!(a.next_line(), "connected");
     }
 }
 
 #[test]
 fn a_lossy_link_loses_a_share() {
     let Some((network, mut a, mut b)) = two_hosts() else { return };
-    network.set_rules(&[Rule { from: A, to: B, port: None, fate: Fate::Lost { percent: 50 } }]).unwrap();
+    network.set_rules(&[Rule { from: A, to: B, port: None, fate: PacketAction::Lost { percent: 50 } }]).unwrap();
     for _ in 0..100 {
-        a.tell("send", B, "some");
+        a.send("send", B, "some");
     }
-    a.tell("connect", A, "8001");
-    assert_eq!(a.hears(), "connected");
+    a.send("connect", A, "8001");
+    assert_eq!(a.next_line(), "connected");
     network.set_rules(&[]).unwrap();
-    a.tell("send", B, "end");
-    let arrived = std::iter::repeat_with(|| b.hears()).take_while(|word| word == "some").count();
+    a.send("send", B, "end");
+    let arrived = std::iter::repeat_with(|| b.next_line()).take_while(|word| word == "some").count();
     assert!((10..=90).contains(&arrived), "{arrived} of 100 arrived");
 }
 
@@ -144,6 +144,6 @@ fn nothing_stays_of_a_run_that_ended_or_was_killed() {
 
 fn network_of_a_dead_run() -> String {
     let namespace = Run::new().of_a_dead_process().namespace("a");
-    feed(tool("ip").args(["netns", "add", &namespace]), "").unwrap();
+    run_with_input(tool("ip").args(["netns", "add", &namespace]), "").unwrap();
     namespace
 }

@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use crate::{
     cluster::{ClusterError, Process, Role, port},
-    nemesis::{Cut, Peers, Side, Way},
-    network::Fate,
+    nemesis::{Direction, NetworkFault, Peers, Side},
+    network::PacketAction,
 };
-pub use scene::{Outcome, Scene};
+pub use scene::{Outcome, ScenarioContext};
 
 /// One network partition scenario.
 #[derive(Clone, Copy, Debug)]
-pub struct Check {
+pub struct Scenario {
     /// The name on the command line.
     pub name: &'static str,
     /// A description of the fault and the expected behaviour.
-    pub promise: &'static str,
-    run: fn(&mut Scene<'_, '_>) -> Result<(), ClusterError>,
+    pub description: &'static str,
+    run: fn(&mut ScenarioContext<'_, '_>) -> Result<(), ClusterError>,
 }
 
 /// Longer than the heartbeat timeout (3 s) plus a new leader's grace period, so that every consequence of a broken link
@@ -31,133 +31,148 @@ const LONG: Duration = Duration::from_secs(12);
 const SHORT: Duration = Duration::from_secs(6);
 
 /// All scenarios, in the order in which they run.
-pub const CHECKS: [Check; 9] = [
-    Check {
+pub const SCENARIOS: [Scenario; 9] = [
+    Scenario {
         name: "raft-links",
-        promise: "the leader loses only its Raft links: a new leader is elected, no server goes down, and IO continues",
-        run: |scene| raft_links(scene, Fate::Dropped),
+        description: "the leader loses only its Raft links: a new leader is elected, no server goes down, and IO continues",
+        run: |scene| raft_links(scene, PacketAction::Dropped),
     },
-    Check {
+    Scenario {
         name: "raft-rejected",
-        promise: "a firewall rejects the leader's Raft links: the same",
-        run: |scene| raft_links(scene, Fate::Refused),
+        description: "a firewall rejects the leader's Raft links: the same",
+        run: |scene| raft_links(scene, PacketAction::Refused),
     },
-    Check { name: "one-way", promise: "one server receives nothing from another: IO continues", run: one_way },
-    Check {
+    Scenario { name: "one-way", description: "one server receives nothing from another: IO continues", run: one_way },
+    Scenario {
         name: "one-way-machines",
-        promise: "a machine with an MDM and a server receives nothing from the leader's machine, which also has a \
+        description: "a machine with an MDM and a server receives nothing from the leader's machine, which also has a \
              server: IO continues",
         run: one_way_machines,
     },
-    Check {
+    Scenario {
         name: "data-rejected",
-        promise: "a firewall rejects the data port between two servers: no server is declared down, and IO continues",
+        description: "a firewall rejects the data port between two servers: no server is declared down, and IO continues",
         run: data_rejected,
     },
-    Check {
+    Scenario {
         name: "client-reaches-one",
-        promise: "a client reaches one server of three: IO continues where that server has a replica, and status names \
+        description: "a client reaches one server of three: IO continues where that server has a replica, and status names \
              the client",
         run: client_reaches_one,
     },
-    Check {
+    Scenario {
         name: "server-without-mdms",
-        promise: "a server is partitioned from the MDMs only: it is declared down, and IO continues",
+        description: "a server is partitioned from the MDMs only: it is declared down, and IO continues",
         run: server_without_mdms,
     },
-    Check {
+    Scenario {
         name: "minority",
-        promise: "the leader and a server are partitioned from the rest: the majority elects a leader and serves IO",
+        description: "the leader and a server are partitioned from the rest: the majority elects a leader and serves IO",
         run: minority,
     },
-    Check {
+    Scenario {
         name: "client-in-minority",
-        promise: "a client is partitioned with the leader and a server: its IO stalls without an error, and then resumes",
+        description: "a client is partitioned with the leader and a server: its IO stalls without an error, and then resumes",
         run: client_in_minority,
     },
 ];
 
-impl Check {
+impl Scenario {
     /// Returns the scenario with this name.
     pub fn named(name: &str) -> Option<Self> {
-        CHECKS.into_iter().find(|check| check.name == name)
+        SCENARIOS.into_iter().find(|check| check.name == name)
     }
 }
 
-fn raft_links(scene: &mut Scene<'_, '_>, fate: Fate) -> Result<(), ClusterError> {
+fn raft_links(scene: &mut ScenarioContext<'_, '_>, fate: PacketAction) -> Result<(), ClusterError> {
     let old = scene.leader()?;
-    scene.cut(&[old], &Cut { port: Some(port::RAFT), fate, ..Cut::from(Peers::Every(Role::Mdm)) })?;
-    scene.comes("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.stays(LONG, "all servers are active", |cluster| cluster.lost_servers().is_ok_and(|lost| lost.is_empty()));
-    scene.io_goes_on();
+    scene.partition(
+        &[old],
+        &NetworkFault { port: Some(port::RAFT), fate, ..NetworkFault::from(Peers::Every(Role::Mdm)) },
+    )?;
+    scene.expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    scene.expect_throughout(LONG, "all servers are active", |cluster| {
+        cluster.down_servers().is_ok_and(|lost| lost.is_empty())
+    });
+    scene.expect_io_continues();
     Ok(())
 }
 
-fn one_way(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn one_way(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let deaf = scene.server(0);
-    scene.cut(&[deaf], &Cut { way: Way::In, ..Cut::from(Peers::One(scene.server(1))) })?;
-    scene.lasts(SHORT);
-    scene.io_goes_on();
+    scene.partition(
+        &[deaf],
+        &NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::One(scene.server(1))) },
+    )?;
+    scene.hold_for(SHORT);
+    scene.expect_io_continues();
     Ok(())
 }
 
-fn one_way_machines(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn one_way_machines(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let heard = scene.leader()?.index;
     let deaf = (heard + 1) % 3;
-    let cut = Cut { way: Way::In, ..Cut::from(Peers::Machine(heard)) };
-    scene.cut(&[Process { role: Role::Mdm, index: deaf }, scene.server(deaf)], &cut)?;
-    scene.lasts(LONG);
-    scene.io_goes_on();
+    let cut = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Machine(heard)) };
+    scene.partition(&[Process { role: Role::Mdm, index: deaf }, scene.server(deaf)], &cut)?;
+    scene.hold_for(LONG);
+    scene.expect_io_continues();
     Ok(())
 }
 
-fn data_rejected(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn data_rejected(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let (one, other) = (scene.server(1), scene.server(2));
-    scene.cut(&[one], &Cut { port: Some(port::DATA), fate: Fate::Refused, ..Cut::from(Peers::One(other)) })?;
-    scene.stays(SHORT, "all servers are active", |cluster| cluster.lost_servers().is_ok_and(|lost| lost.is_empty()));
-    scene.io_goes_on();
+    scene.partition(
+        &[one],
+        &NetworkFault { port: Some(port::DATA), fate: PacketAction::Refused, ..NetworkFault::from(Peers::One(other)) },
+    )?;
+    scene.expect_throughout(SHORT, "all servers are active", |cluster| {
+        cluster.down_servers().is_ok_and(|lost| lost.is_empty())
+    });
+    scene.expect_io_continues();
     Ok(())
 }
 
-fn client_reaches_one(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn client_reaches_one(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let (client, reached) = (scene.client(), scene.server(2));
     let held = scene.blocks_of(reached)?;
-    scene.cut(&[client], &Cut::from(Peers::AllBut(reached)))?;
-    scene.comes("status names the client", |cluster| {
+    scene.partition(&[client], &NetworkFault::from(Peers::AllBut(reached)))?;
+    scene.expect_eventually("status names the client", |cluster| {
         cluster.health().is_err_and(|complaint| complaint.to_string().contains(&client.to_string()))
     });
     // Use a separate reader: all clients may by now be stuck on blocks that are unreachable.
-    scene.reads(&held);
+    scene.expect_readable(&held);
     Ok(())
 }
 
-fn server_without_mdms(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn server_without_mdms(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let server = scene.server(0);
-    scene.cut(&[server], &Cut::from(Peers::Every(Role::Mdm)))?;
-    scene.comes("the server is down", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == [server.to_string()]));
-    scene.lasts(SHORT);
-    scene.io_goes_on();
+    scene.partition(&[server], &NetworkFault::from(Peers::Every(Role::Mdm)))?;
+    scene.expect_eventually("the server is down", |cluster| {
+        cluster.down_servers().is_ok_and(|lost| lost == [server.to_string()])
+    });
+    scene.hold_for(SHORT);
+    scene.expect_io_continues();
     Ok(())
 }
 
-fn minority(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn minority(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let old = scene.leader()?;
     let side = Side { mdms: 1 << old.index, servers: 0b010, clients: 0 };
-    scene.cut_in_two(side)?;
-    scene.comes("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.comes("the server is down", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == ["sds2"]));
-    scene.lasts(SHORT);
+    scene.partition_in_two(side)?;
+    scene.expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    scene.expect_eventually("the server is down", |cluster| cluster.down_servers().is_ok_and(|lost| lost == ["sds2"]));
+    scene.hold_for(SHORT);
     // Two stalls: the leader election, then the new leader's grace period before it declares the server down.
-    scene.io_goes_on_after(2);
+    scene.expect_io_continues_after(2);
     Ok(())
 }
 
-fn client_in_minority(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
+fn client_in_minority(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
     let old = scene.leader()?;
-    scene.cut_in_two(Side { mdms: 1 << old.index, servers: 0b001, clients: 0b1 })?;
-    scene.comes("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.lasts(LONG);
-    scene.no_io_fails();
+    scene.partition_in_two(Side { mdms: 1 << old.index, servers: 0b001, clients: 0b1 })?;
+    scene.expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    scene.hold_for(LONG);
+    scene.expect_no_io_errors();
     Ok(())
 }
 
@@ -167,9 +182,9 @@ mod tests {
 
     #[test]
     fn each_check_has_a_name_of_its_own() {
-        for check in CHECKS {
-            assert_eq!(Check::named(check.name).map(|found| found.promise), Some(check.promise));
+        for check in SCENARIOS {
+            assert_eq!(Scenario::named(check.name).map(|found| found.description), Some(check.description));
         }
-        assert!(Check::named("raft").is_none());
+        assert!(Scenario::named("raft").is_none());
     }
 }

@@ -6,7 +6,7 @@ use std::{
     thread,
 };
 
-use super::{PATIENCE, RETRY_PAUSE, VOLUMES};
+use super::{RETRY_PAUSE, TIMEOUT, VOLUMES};
 use crate::{
     history::{Block, Value},
     nbd::{Address, NbdClient},
@@ -59,7 +59,7 @@ impl Chain {
             let write = self.issued();
             let Cell { volume, offset, block } = self.cell(write);
             let server = block.0 as usize / VOLUMES.len() % servers.len();
-            let open = || NbdClient::open(servers[server].clone(), VOLUMES[volume], PATIENCE).ok();
+            let open = || NbdClient::open(servers[server].clone(), VOLUMES[volume], TIMEOUT).ok();
             if let Some(mut disk) = disks.remove(&(server, volume)).or_else(open)
                 && disk.write(offset, &stamp::write(seed, block, Value(write)), false).is_ok()
             {

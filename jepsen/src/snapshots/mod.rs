@@ -28,11 +28,11 @@ use chain::{CELLS, Cell, Chain, VOLUME_BYTES};
 const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
 const CHAINS: u64 = 3;
 /// The number of snapshot groups that are kept at a time.
-const KEPT: usize = 4;
+const RETAINED_GROUPS: usize = 4;
 /// The maximum number of further snapshot groups that are being deleted.
 const RETIRING: usize = 8;
 /// Timeout for IO and retries; longer than any round of faults.
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How the snapshots of the two volumes are taken.
@@ -46,9 +46,9 @@ pub enum Method {
 
 /// The results of the snapshot workload.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct SnapshotReport {
     /// The number of snapshot groups that were taken and passed the check.
-    pub judged: usize,
+    pub verified: usize,
     /// The consistency violations found.
     pub violations: Vec<String>,
 }
@@ -57,7 +57,7 @@ pub struct Tally {
 #[derive(Debug)]
 pub struct SnapshotWorkload {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Tally>,
+    thread: JoinHandle<SnapshotReport>,
 }
 
 impl SnapshotWorkload {
@@ -70,12 +70,12 @@ impl SnapshotWorkload {
         let servers = cluster.create_volume(VOLUMES[1], VOLUME_BYTES)?;
         let (admin, recorder, stop) = (cluster.admin(), Arc::clone(recorder), Arc::new(AtomicBool::new(false)));
         let chains = (0..CHAINS).map(Chain::new).collect();
-        let taker = Taker { admin, recorder, servers, chains, method, seed, stop: Arc::clone(&stop) };
+        let taker = Snapshotter { admin, recorder, servers, chains, method, seed, stop: Arc::clone(&stop) };
         Ok(Self { stop, thread: thread::spawn(move || taker.run()) })
     }
 
     /// Stops after the snapshot in progress, verifies the remaining snapshots once more, and returns the results.
-    pub fn stop(self) -> Tally {
+    pub fn stop(self) -> SnapshotReport {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().expect("a workload that panics is a bug here")
     }
@@ -87,7 +87,7 @@ struct Group {
     cells: Vec<Vec<u64>>,
 }
 
-struct Taker {
+struct Snapshotter {
     admin: Admin,
     recorder: Arc<Recorder>,
     servers: Vec<Address>,
@@ -97,14 +97,14 @@ struct Taker {
     stop: Arc<AtomicBool>,
 }
 
-impl Taker {
-    fn run(&self) -> Tally {
-        let (mut tally, done) = (Tally::default(), AtomicBool::new(false));
+impl Snapshotter {
+    fn run(&self) -> SnapshotReport {
+        let (mut tally, done) = (SnapshotReport::default(), AtomicBool::new(false));
         thread::scope(|scope| {
             for chain in &self.chains {
                 scope.spawn(|| chain.write_until(&done, &self.servers, self.seed));
             }
-            let outcome = self.take_until_stopped(scope, &mut tally.judged);
+            let outcome = self.take_until_stopped(scope, &mut tally.verified);
             tally.violations.extend(outcome.err());
             done.store(true, Ordering::SeqCst);
         });
@@ -124,7 +124,7 @@ impl Taker {
             if self.stop.load(Ordering::SeqCst) {
                 break;
             }
-            if kept.len() > KEPT {
+            if kept.len() > RETAINED_GROUPS {
                 let group = kept.remove(round % kept.len());
                 // Delete in the background: unmapping takes a second, during which faults would hit no snapshot
                 // creation.
@@ -151,7 +151,7 @@ impl Taker {
         };
         if let Err(why) = answer {
             self.recorder.fault(format!("snapshot {both}: {why}"));
-            let all = persist(|| self.admin.run("snapshot list -o name"))?;
+            let all = retry(|| self.admin.run("snapshot list -o name"))?;
             match names.iter().filter(|name| all.lines().any(|line| line == *name)).count() {
                 0 => return Ok(None),
                 1 => return Err(format!("only one of {both} exists")),
@@ -160,7 +160,7 @@ impl Taker {
         }
         let after: Vec<u64> = self.chains.iter().map(Chain::issued).collect();
         for name in &names {
-            persist(|| self.admin.run(&format!("volume map {name} sdc1 --access ro")))?;
+            retry(|| self.admin.run(&format!("volume map {name} sdc1 --access ro")))?;
         }
         let cells = self.read(&names)?;
         for (chain, cells) in cells.iter().enumerate() {
@@ -174,7 +174,7 @@ impl Taker {
     fn take_one_by_one(&self, [first, second]: &[String; 2]) -> Result<String, String> {
         self.admin.run(&format!("snapshot create {first}"))?;
         let goal = self.chains[0].issued() + CELLS;
-        persist(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the write chain is stalled"))?;
+        retry(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the write chain is stalled"))?;
         self.admin.run(&format!("snapshot create {second}"))
     }
 
@@ -192,8 +192,8 @@ impl Taker {
         let mut disks: [Option<NbdClient>; 2] = [None, None];
         let mut read = |Cell { volume, offset, block }| {
             let (name, mut data) = (&names[volume], [0; BLOCK_BYTES]);
-            let outcome = persist(|| {
-                let open = || NbdClient::open(self.servers[0].clone(), name, PATIENCE);
+            let outcome = retry(|| {
+                let open = || NbdClient::open(self.servers[0].clone(), name, TIMEOUT);
                 let mut disk = disks[volume].take().map_or_else(open, Ok)?;
                 disk.read(offset, &mut data).map(|()| disks[volume] = Some(disk))
             });
@@ -207,7 +207,7 @@ impl Taker {
 
     /// Unmaps and deletes a snapshot group. Any command may fail under faults, so the snapshot list decides success.
     fn delete(&self, Group { names, .. }: &Group) -> Result<(), String> {
-        persist(|| {
+        retry(|| {
             thread::scope(|scope| {
                 for name in names {
                     scope.spawn(move || self.admin.run(&format!("volume unmap {name} sdc1 --yes")));
@@ -223,12 +223,12 @@ impl Taker {
     }
 }
 
-/// Retries `attempt` until it succeeds or `PATIENCE` has passed.
-fn persist<T, E: ToString>(mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, String> {
+/// Retries `attempt` until it succeeds or `TIMEOUT` has passed.
+fn retry<T, E: ToString>(mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, String> {
     let started = Instant::now();
     loop {
         match attempt() {
-            Err(_) if started.elapsed() < PATIENCE => thread::sleep(RETRY_PAUSE),
+            Err(_) if started.elapsed() < TIMEOUT => thread::sleep(RETRY_PAUSE),
             outcome => return outcome.map_err(|error| error.to_string()),
         }
     }

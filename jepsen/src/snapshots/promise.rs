@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_of_the_promise_is_checked() {
+    fn each_kind_of_violation_is_detected() {
         assert_eq!(check(&[0, 0, 0], &(0..=1)), Ok(()));
         assert_eq!(check(&[0, 1, 0], &(0..=1)), Ok(()));
         assert_eq!(check(&[6, 7, 5], &(7..=7)), Ok(()));

@@ -70,20 +70,20 @@ impl Client {
         if sound {
             self.connection = Some(connection);
         }
-        let most = self.load.most_think_time.as_micros() as u64;
+        let most = self.load.max_think_time.as_micros() as u64;
         if most > 0 {
             thread::sleep(Duration::from_micros(self.random.random_range(0..=most)));
         }
     }
 
     fn connect(&self) -> Option<NbdClient> {
-        NbdClient::open(self.server.clone(), &self.load.export, self.load.patience).ok()
+        NbdClient::open(self.server.clone(), &self.load.export, self.load.timeout).ok()
     }
 
     /// Writes a new value to `block`. Returns whether the connection is still usable.
     fn write(&mut self, connection: &mut NbdClient, block: Block) -> bool {
         self.written += 1;
-        let value = Value::of(self.number, self.written);
+        let value = Value::for_client(self.number, self.written);
         let data = stamp::write(self.load.seed, block, value);
         let fua = self.random.random_range(0..100) < FUA_PERCENT;
         let op = self.recorder.invoke(self.process, block, Action::Write(value));
@@ -93,7 +93,7 @@ impl Client {
                 true
             }
             // Even an error reply leaves the outcome unknown: the write may have reached one replica, or execute late.
-            Err(error) => self.lost_track(op, &error),
+            Err(error) => self.record_unknown(op, &error),
         }
     }
 
@@ -115,7 +115,7 @@ impl Client {
     }
 
     /// Records an unknown outcome. The operation may stay in flight for ever, so the client continues as a new process.
-    fn lost_track(&mut self, op: OperationId, error: &NbdError) -> bool {
+    fn record_unknown(&mut self, op: OperationId, error: &NbdError) -> bool {
         self.recorder.record(What::Unknown { op, why: error.to_string() });
         self.process = ProcessId(self.process.0 + self.load.clients);
         false

@@ -43,9 +43,9 @@ pub struct Load {
     /// Seeds the clients' random choices.
     pub seed: u64,
     /// The timeout for one reply; should exceed the product's IO deadline of 120 s.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// A client's maximum think time between two operations, which limits the load on a slow machine.
-    pub most_think_time: Duration,
+    pub max_think_time: Duration,
 }
 
 impl Load {
@@ -111,7 +111,7 @@ pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &Re
 /// As [`read_all`], for some blocks.
 ///
 /// # Errors
-/// As [`read_all`], or if a reply takes longer than `load.patience`.
+/// As [`read_all`], or if a reply takes longer than `load.timeout`.
 pub fn read(
     load: &Load,
     server: &Address,
@@ -119,7 +119,7 @@ pub fn read(
     process: ProcessId,
     recorder: &Recorder,
 ) -> Result<(), NbdError> {
-    let mut connection = NbdClient::open(server.clone(), &load.export, load.patience)?;
+    let mut connection = NbdClient::open(server.clone(), &load.export, load.timeout)?;
     for block in blocks {
         let op = recorder.invoke(process, block, Action::Read);
         let mut data = [0; BLOCK_BYTES];
@@ -145,8 +145,8 @@ mod tests {
             clients: 1,
             blocks: 7,
             seed: 1,
-            patience: Duration::from_secs(1),
-            most_think_time: Duration::ZERO,
+            timeout: Duration::from_secs(1),
+            max_think_time: Duration::ZERO,
         };
         let offsets: Vec<_> = (0..load.blocks).map(|block| Load::offset(Block(block))).collect();
         assert!(offsets.windows(2).all(|pair| pair[0] + BLOCK_BYTES as u64 <= pair[1]), "{offsets:?}");

@@ -13,7 +13,7 @@ const STAMPS: usize = BLOCK_BYTES / STAMP_BYTES;
 /// "pflexjep" as bytes.
 const MAGIC: u64 = u64::from_le_bytes(*b"pflexjep");
 /// The maximum number of distinct stamps listed in the description of a torn block.
-const MOST_PARTS: usize = 6;
+const MAX_PARTS: usize = 6;
 
 const _: () = assert!(STAMP_BYTES * STAMPS == BLOCK_BYTES);
 
@@ -47,7 +47,7 @@ pub fn read(run: u64, block: Block, data: &[u8; BLOCK_BYTES]) -> Content {
         *parts.entry(what).or_default() += 1;
     }
     let mut text = format!("torn, {} kinds of parts:", parts.len());
-    for (what, count) in parts.iter().take(MOST_PARTS) {
+    for (what, count) in parts.iter().take(MAX_PARTS) {
         write!(text, " {count}/{STAMPS} {what};").expect("writing to a string does not fail");
     }
     Content::Broken(text)
@@ -83,14 +83,14 @@ mod tests {
 
     #[test]
     fn a_whole_block_names_its_write() {
-        let value = Value::of(2, 9);
+        let value = Value::for_client(2, 9);
         assert_eq!(read(RUN, BLOCK, &write(RUN, BLOCK, value)), Content::Whole(value));
         assert_eq!(read(RUN, BLOCK, &[0; BLOCK_BYTES]), Content::Whole(Value::INITIAL));
     }
 
     #[test]
     fn a_mixed_block_is_torn_wherever_the_tear_is() {
-        let (old, new) = (write(RUN, BLOCK, Value::of(1, 1)), write(RUN, BLOCK, Value::of(2, 2)));
+        let (old, new) = (write(RUN, BLOCK, Value::for_client(1, 1)), write(RUN, BLOCK, Value::for_client(2, 2)));
         // Inside the first value, between stamps, half-way, inside the last value.
         for tear in [26, 512, 2048, BLOCK_BYTES - 6] {
             let mut data = old;
@@ -105,8 +105,8 @@ mod tests {
 
     #[test]
     fn foreign_content_is_named() {
-        assert_eq!(broken(&write(RUN, Block(4), Value::of(1, 2))), "all of it is value 1.2 of block 4");
-        assert_eq!(broken(&write(8, BLOCK, Value::of(1, 2))), "all of it is value 1.2 of another run");
+        assert_eq!(broken(&write(RUN, Block(4), Value::for_client(1, 2))), "all of it is value 1.2 of block 4");
+        assert_eq!(broken(&write(8, BLOCK, Value::for_client(1, 2))), "all of it is value 1.2 of another run");
         assert!(broken(&[0xff; BLOCK_BYTES]).starts_with("all of it is no stamp"));
     }
 }

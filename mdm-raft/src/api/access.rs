@@ -5,14 +5,14 @@
 //! in an open cluster: the caller is limited to the token's role.
 
 use pflex_common::{
-    certificate::{Member, Part},
+    certificate::{ProcessIdentity, ProcessRole},
     net::Peer,
 };
 use pflex_proto::{
     bearer::{AUTHORIZATION, Bearer},
     ids::MdmId,
     pb::RequestId,
-    roles::{self, Need, Role},
+    roles::{self, RequiredAccess, Role},
     status::{self, Reason},
 };
 use tonic::{
@@ -20,9 +20,9 @@ use tonic::{
     codegen::http::{Extensions, HeaderMap},
 };
 
-use super::{Api, joining::removed, users::is_past};
+use super::{Api, joining::removed_message, users::is_past};
 use crate::state::{
-    BearerFlaw, Known, State,
+    AuthenticatedCaller, BearerRejection, State,
     model::{CredentialId, TokenHash, UserId},
 };
 
@@ -34,38 +34,40 @@ tokio::task_local! {
 /// The sender of a request.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
-    pub(super) who: Who,
+    pub(super) identity: CallerIdentity,
     /// The caller's address, for the audit log.
-    pub(super) from: String,
+    pub(super) address: String,
 }
 
 /// How a caller was authenticated.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Who {
+pub(super) enum CallerIdentity {
     /// Any caller of an open cluster; treated as an administrator.
-    Anybody,
+    OpenAccess,
     /// Root or the user who runs this MDM, on this host; or a process with a CA-signed certificate that names no
     /// component.
     Host,
     /// A cluster component identified by its certificate. It may call the methods meant for its kind.
     Process {
         /// The identity in the certificate.
-        member: Member,
+        member: ProcessIdentity,
         /// The component's name in the audit log.
         name: String,
         /// The role granted in addition to the component's own methods.
         role: Role,
     },
     /// Authenticated by a bearer token.
-    Known(Known),
+    Bearer(AuthenticatedCaller),
     /// Unauthenticated; may call only methods that need no authentication, such as login and join.
-    Stranger,
+    Unauthenticated,
 }
 
 impl Caller {
     /// Returns the caller of the current request. Outside a request, the caller is this MDM itself.
-    pub(super) fn of_request() -> Self {
-        CALLER.try_with(Clone::clone).unwrap_or_else(|_| Self { who: Who::Host, from: String::new() })
+    pub(super) fn current() -> Self {
+        CALLER
+            .try_with(Clone::clone)
+            .unwrap_or_else(|_| Self { identity: CallerIdentity::Host, address: String::new() })
     }
 
     /// Runs `request` with `self` as its caller.
@@ -75,36 +77,39 @@ impl Caller {
 
     /// Returns the caller's role, or `None` if the caller is unauthenticated.
     pub(super) const fn role(&self) -> Option<Role> {
-        match &self.who {
-            Who::Anybody | Who::Host => Some(Role::Admin),
-            Who::Process { role, .. } => Some(*role),
-            Who::Known(known) => Some(known.role),
-            Who::Stranger => None,
+        match &self.identity {
+            CallerIdentity::OpenAccess | CallerIdentity::Host => Some(Role::Admin),
+            CallerIdentity::Process { role, .. } => Some(*role),
+            CallerIdentity::Bearer(known) => Some(known.role),
+            CallerIdentity::Unauthenticated => None,
         }
     }
 
     /// Returns whether the caller is the kind of component that `need` requires. Without an identity in a certificate
     /// the kind is unknown, so a trusted host or any caller of an open cluster passes.
-    fn is_process(&self, need: Need) -> bool {
-        match (&self.who, need) {
-            (Who::Known(_) | Who::Stranger, _) => false,
-            (Who::Process { member, .. }, Need::Server) => member.part == Part::Sds,
-            (Who::Process { member, .. }, Need::Client) => member.part == Part::Sdc,
-            (Who::Anybody | Who::Host | Who::Process { .. }, _) => true,
+    fn is_process(&self, need: RequiredAccess) -> bool {
+        match (&self.identity, need) {
+            (CallerIdentity::Bearer(_) | CallerIdentity::Unauthenticated, _) => false,
+            (CallerIdentity::Process { member, .. }, RequiredAccess::Server) => member.role == ProcessRole::Sds,
+            (CallerIdentity::Process { member, .. }, RequiredAccess::Client) => member.role == ProcessRole::Sdc,
+            (CallerIdentity::OpenAccess | CallerIdentity::Host | CallerIdentity::Process { .. }, _) => true,
         }
     }
 
     /// Returns the logged-in user, or `None` if the caller is not authenticated as a user.
     pub(super) fn user(&self) -> Option<UserId> {
-        match &self.who {
-            Who::Known(known) => known.user,
-            Who::Anybody | Who::Host | Who::Process { .. } | Who::Stranger => None,
+        match &self.identity {
+            CallerIdentity::Bearer(known) => known.user,
+            CallerIdentity::OpenAccess
+            | CallerIdentity::Host
+            | CallerIdentity::Process { .. }
+            | CallerIdentity::Unauthenticated => None,
         }
     }
 
     /// Returns the user who will own the logins and API keys that this caller creates. `None` means the cluster owner,
     /// who has full rights, so a caller with neither a user nor the admin role is refused.
-    pub(super) fn makes_for(&self) -> Result<Option<UserId>, Status> {
+    pub(super) fn credential_owner(&self) -> Result<Option<UserId>, Status> {
         match self.user() {
             None if self.role() != Some(Role::Admin) => Err(status::status(
                 Reason::NotAllowed,
@@ -116,19 +121,22 @@ impl Caller {
 
     /// Returns the credential of the caller's bearer token, if one was presented.
     pub(super) const fn credential(&self) -> Option<CredentialId> {
-        match &self.who {
-            Who::Known(known) => Some(known.credential),
+        match &self.identity {
+            CallerIdentity::Bearer(known) => Some(known.credential),
             _ => None,
         }
     }
 
     /// Returns the caller's name for the audit log. `claimed` is the caller's unverified description of itself.
     pub(super) fn name(&self, claimed: String) -> String {
-        match &self.who {
-            Who::Known(known) if claimed.is_empty() => format!("{} from {}", known.name, self.from),
-            Who::Known(known) => format!("{} from {} ({claimed})", known.name, self.from),
-            Who::Process { name, .. } if claimed.is_empty() => format!("{name} from {}", self.from),
-            Who::Anybody | Who::Host | Who::Process { .. } | Who::Stranger => claimed,
+        match &self.identity {
+            CallerIdentity::Bearer(known) if claimed.is_empty() => format!("{} from {}", known.name, self.address),
+            CallerIdentity::Bearer(known) => format!("{} from {} ({claimed})", known.name, self.address),
+            CallerIdentity::Process { name, .. } if claimed.is_empty() => format!("{name} from {}", self.address),
+            CallerIdentity::OpenAccess
+            | CallerIdentity::Host
+            | CallerIdentity::Process { .. }
+            | CallerIdentity::Unauthenticated => claimed,
         }
     }
 }
@@ -137,42 +145,48 @@ impl Api {
     /// Authenticates the caller and checks that it may call the method at `path`.
     pub(super) fn admit(&self, path: &str, headers: &HeaderMap, extensions: &Extensions) -> Result<Caller, Status> {
         // An unknown method passes here; its service rejects it with the standard gRPC error.
-        let need = roles::need(path).unwrap_or(Need::Nothing);
+        let need = roles::required_access(path).unwrap_or(RequiredAccess::Public);
         let peer = extensions.get::<Peer>();
-        let from = address_word(peer);
-        if peer.is_some_and(Peer::is_in_the_open) {
+        let address = format_peer_address(peer);
+        if peer.is_some_and(Peer::is_forbidden_plaintext) {
             let what = "this cluster requires TLS from other hosts; join a process with a token from `pflex cluster \
                  join-token create`, or for the command line set PFLEX_TLS to a directory with the CA certificate";
-            return Err(self.refuse(&from, status::status(Reason::NotAllowed, what)));
+            return Err(self.audit_denial(&address, status::status(Reason::NotAllowed, what)));
         }
-        let who = match headers.get(AUTHORIZATION) {
-            Some(value) => match self.by_token(value.to_str().unwrap_or_default()) {
-                Ok(known) => Who::Known(known),
+        let identity = match headers.get(AUTHORIZATION) {
+            Some(value) => match self.authenticate_bearer(value.to_str().unwrap_or_default()) {
+                Ok(known) => CallerIdentity::Bearer(known),
                 // A caller with an expired token must still be able to log in again.
-                Err(_) if need == Need::Nothing => Who::Stranger,
-                Err(refusal) => return Err(self.refuse(&from, refusal)),
+                Err(_) if need == RequiredAccess::Public => CallerIdentity::Unauthenticated,
+                Err(refusal) => return Err(self.audit_denial(&address, refusal)),
             },
             // Even an open cluster does not automatically readmit an MDM that an administrator removed.
-            None if self.look(|state| !state.is_closed() && !was_removed(state, peer)) => Who::Anybody,
+            None if self.read_local(|state| !state.requires_authentication() && !was_removed(state, peer)) => {
+                CallerIdentity::OpenAccess
+            }
             None => match peer.and_then(Peer::member) {
-                Some(member) => match self.process(member, path) {
+                Some(member) => match self.identify_process(member, path) {
                     Some(process) => process,
                     // This MDM's state may lag, and the process may have only just joined.
-                    None if self.leading_and_caught_up().is_err() => return Err(self.not_leader()),
-                    None => Who::Stranger,
+                    None if self.require_caught_up_leader().is_err() => return Err(self.not_leader()),
+                    None => CallerIdentity::Unauthenticated,
                 },
-                None if peer.is_some_and(Peer::is_of_the_cluster) => Who::Host,
-                None => Who::Stranger,
+                None if peer.is_some_and(Peer::is_cluster_process) => CallerIdentity::Host,
+                None => CallerIdentity::Unauthenticated,
             },
         };
-        let caller = Caller { who, from };
+        let caller = Caller { identity, address };
         match (need, caller.role()) {
-            (Need::Nothing, _) => Ok(caller),
-            (Need::Component | Need::Server | Need::Client, Some(_)) if caller.is_process(need) => Ok(caller),
-            (Need::Role(needed), Some(role)) if role >= needed => Ok(caller),
+            (RequiredAccess::Public, _) => Ok(caller),
+            (RequiredAccess::Component | RequiredAccess::Server | RequiredAccess::Client, Some(_))
+                if caller.is_process(need) =>
+            {
+                Ok(caller)
+            }
+            (RequiredAccess::Role(needed), Some(role)) if role >= needed => Ok(caller),
             // A retryable error, because a final one would stop the process, and a catalog may still restore its
             // registration.
-            (_, None) if peer.and_then(Peer::member).is_some() && self.look(State::is_recovering) => {
+            (_, None) if peer.and_then(Peer::member).is_some() && self.read_local(State::is_recovering) => {
                 let what = "the restored cluster does not know this certificate yet; it is waiting for its servers";
                 Err(status::status(Reason::Precondition, what))
             }
@@ -180,88 +194,88 @@ impl Api {
                 let what = "authentication required: log in with `pflex login`, set PFLEX_TOKEN to an API key, or run \
                      the command on an MDM's host as the user who runs that MDM";
                 let what = match peer.and_then(Peer::member) {
-                    Some(member) => format!("the certificate is revoked: {}", removed(member)),
+                    Some(member) => format!("the certificate is revoked: {}", removed_message(member)),
                     None => what.to_owned(),
                 };
-                Err(self.refuse(&caller.from, status::status(Reason::NotLoggedIn, what)))
+                Err(self.audit_denial(&caller.address, status::status(Reason::NotLoggedIn, what)))
             }
             (need, Some(role)) => {
                 let needed = match need {
-                    Need::Role(needed) => format!("the {} role", needed.word()),
-                    Need::Component | Need::Nothing => "a cluster process".to_owned(),
-                    Need::Server => "a server (SDS) of the cluster".to_owned(),
-                    Need::Client => "a client (SDC) of the cluster".to_owned(),
+                    RequiredAccess::Role(needed) => format!("the {} role", needed.label()),
+                    RequiredAccess::Component | RequiredAccess::Public => "a cluster process".to_owned(),
+                    RequiredAccess::Server => "a server (SDS) of the cluster".to_owned(),
+                    RequiredAccess::Client => "a client (SDC) of the cluster".to_owned(),
                 };
                 let method = path.rsplit("pflex.v1.").next().unwrap_or_default().replace('/', ".");
-                let who = caller.name(String::new());
-                let what = match &caller.who {
-                    Who::Process { name, .. } => {
+                let identity = caller.name(String::new());
+                let what = match &caller.identity {
+                    CallerIdentity::Process { name, .. } => {
                         format!("{method} requires {needed}; the certificate belongs to {name}")
                     }
-                    _ => format!("{method} requires {needed}; {who} has the {} role", role.word()),
+                    _ => format!("{method} requires {needed}; {identity} has the {} role", role.label()),
                 };
-                Err(self.refuse(&who, status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&identity, status::status(Reason::NotAllowed, what)))
             }
         }
     }
 
     /// Resolves a certificate's identity to a component. Returns `None` if the component was removed, which revokes the
     /// certificate.
-    fn process(&self, member: &Member, path: &str) -> Option<Who> {
+    fn identify_process(&self, member: &ProcessIdentity, path: &str) -> Option<CallerIdentity> {
         // S19: a server that was added after the backup may only report its catalog.
         let newer_server =
             |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
-        let name = self.look(|state| state.part_name(member.part, member.id).or_else(|| newer_server(state)))?;
+        let name = self.read_local(|state| state.part_name(member.role, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
-        let role = match member.part {
+        let role = match member.role {
             // An MDM that joined with a token has the admin role only for `AddNode` until it is a Raft member.
-            Part::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
-            Part::Mdm | Part::Sds | Part::Sdc | Part::Mgmt => Role::Monitor,
+            ProcessRole::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
+            ProcessRole::Mdm | ProcessRole::Sds | ProcessRole::Sdc | ProcessRole::Mgmt => Role::Monitor,
         };
-        Some(Who::Process { member: *member, name: format!("{} {name}", member.part), role })
+        Some(CallerIdentity::Process { member: *member, name: format!("{} {name}", member.role), role })
     }
 
-    fn by_token(&self, header: &str) -> Result<Known, Status> {
+    fn authenticate_bearer(&self, header: &str) -> Result<AuthenticatedCaller, Status> {
         let wrong = |what: &str| status::status(Reason::NotLoggedIn, what);
         let bearer = Bearer::from_header(header).map_err(|error| wrong(&error.to_string()))?;
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
-        match self.look(|state| state.known(id, hash, now)) {
+        match self.read_local(|state| state.authenticate(id, hash, now)) {
             Ok(known) if !self.has_expired_by_wall_clock(&bearer) => Ok(known),
             // Only the leader's wall clock decides expiry, because the leader dated the token.
-            Ok(_) if self.leading().is_err() => Err(self.not_leader()),
-            Ok(_) => Err(wrong(flaw_words(BearerFlaw::Expired))),
+            Ok(_) if self.require_leader().is_err() => Err(self.not_leader()),
+            Ok(_) => Err(wrong(credential_error_text(BearerRejection::Expired))),
             // This MDM's state may lag.
-            Err(BearerFlaw::Unknown) if self.leading_and_caught_up().is_err() => Err(self.not_leader()),
-            Err(flaw) => Err(wrong(flaw_words(flaw))),
+            Err(BearerRejection::Unknown) if self.require_caught_up_leader().is_err() => Err(self.not_leader()),
+            Err(flaw) => Err(wrong(credential_error_text(flaw))),
         }
     }
 
     /// Returns whether the token has expired by the wall clock. The caller must have verified its hash.
     pub(super) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
-        is_past(self.look(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
+        is_past(self.read_local(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
     }
 
     /// Records, for the audit log, a connection that was refused before its first request.
-    pub(crate) fn refused_connection(&self, peer: &Peer, why: &str) {
-        self.refusals().note(&address_word(Some(peer)), why);
+    pub(crate) fn audit_denied_connection(&self, peer: &Peer, why: &str) {
+        self.denied_requests().record(&format_peer_address(Some(peer)), why);
     }
 
     /// Records an authentication or authorization failure for the audit log, and returns `refusal` unchanged.
-    pub(super) fn refuse(&self, who: &str, refusal: Status) -> Status {
+    pub(super) fn audit_denial(&self, who: &str, refusal: Status) -> Status {
         if matches!(status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
-            self.refusals().note(who, refusal.message());
+            self.denied_requests().record(who, refusal.message());
         }
         refusal
     }
 
     /// Refuses a request in another user's session, which would be audited under that user's name.
-    pub(super) fn owns_session(&self, request: Option<RequestId>) -> Result<(), Status> {
+    pub(super) fn check_session_owner(&self, request: Option<RequestId>) -> Result<(), Status> {
         let Some(id) = request.filter(|id| id.client_id != 0) else { return Ok(()) };
-        let caller = Caller::of_request();
-        match self.look(|state| state.session_user(id.client_id.into())) {
+        let caller = Caller::current();
+        match self.read_local(|state| state.session_user(id.client_id.into())) {
             Some(user) if user != caller.user() => {
                 let what = format!("session {} belongs to another user", id.client_id);
-                Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
             }
             Some(_) | None => Ok(()),
         }
@@ -270,18 +284,18 @@ impl Api {
 
 /// Whether the caller's certificate is of an MDM that was removed.
 fn was_removed(state: &State, peer: Option<&Peer>) -> bool {
-    let member = peer.and_then(Peer::member).filter(|member| member.part == Part::Mdm);
+    let member = peer.and_then(Peer::member).filter(|member| member.role == ProcessRole::Mdm);
     member.is_some_and(|member| state.is_removed_mdm(MdmId(member.id)))
 }
 
-fn address_word(peer: Option<&Peer>) -> String {
+fn format_peer_address(peer: Option<&Peer>) -> String {
     peer.and_then(Peer::address).map_or_else(|| "nowhere".to_owned(), |address| address.to_string())
 }
 
-pub(super) const fn flaw_words(flaw: BearerFlaw) -> &'static str {
+pub(super) const fn credential_error_text(flaw: BearerRejection) -> &'static str {
     match flaw {
-        BearerFlaw::Unknown => "this token is unknown or was revoked; log in again",
-        BearerFlaw::Expired => "this token has expired; log in again",
-        BearerFlaw::Disabled => "the token's user is disabled",
+        BearerRejection::Unknown => "this token is unknown or was revoked; log in again",
+        BearerRejection::Expired => "this token has expired; log in again",
+        BearerRejection::Disabled => "the token's user is disabled",
     }
 }

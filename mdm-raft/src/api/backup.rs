@@ -12,7 +12,7 @@ use tonic::Status;
 use super::{Api, error};
 
 /// The maximum number of backup parts queued for one client.
-const IN_FLIGHT: usize = 4;
+const MAX_QUEUED_PARTS: usize = 4;
 /// Bytes of one part.
 const PART_BYTES: usize = 256 << 10;
 
@@ -25,13 +25,13 @@ impl Api {
         if !stale {
             self.group().read_barrier().await.map_err(error::from_read)?;
         }
-        if self.look(|state| state.cluster().is_none()) {
+        if self.read_local(|state| state.cluster().is_none()) {
             return Err(error::not_bootstrapped());
         }
-        let (sender, parts) = mpsc::channel(IN_FLIGHT);
+        let (sender, parts) = mpsc::channel(MAX_QUEUED_PARTS);
         let group = self.group().clone();
         tokio::task::spawn_blocking(move || {
-            let to = Sending { sender: sender.clone(), part: Vec::with_capacity(PART_BYTES) };
+            let to = PartWriter { sender: sender.clone(), part: Vec::with_capacity(PART_BYTES) };
             match group.back_up(to, wall_ms()) {
                 Ok(rows) => tracing::info!(rows, "metadata backup completed"),
                 // The send fails only if the client has disconnected.
@@ -49,7 +49,7 @@ impl Api {
 
     /// Builds a Raft snapshot of this MDM's state.
     pub(super) async fn build_snapshot(&self) -> Result<SnapshotReply, Status> {
-        self.leading()?;
+        self.require_leader()?;
         if let Some(why) = self.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
             let what = format!("MDM {} cannot build a Raft snapshot: {why}", self.group().identity().node);
             return Err(status::status(Reason::Precondition, what));
@@ -62,12 +62,12 @@ impl Api {
 }
 
 /// A writer that buffers the backup and sends it in parts of about `PART_BYTES`.
-struct Sending {
+struct PartWriter {
     sender: mpsc::Sender<Result<BackupPart, Status>>,
     part: Vec<u8>,
 }
 
-impl Write for Sending {
+impl Write for PartWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.part.extend_from_slice(bytes);
         if self.part.len() >= PART_BYTES {

@@ -18,10 +18,10 @@ use tonic::{Request, Response, Status};
 use super::{Api, backup, convert, dry_run, membership};
 use crate::{
     command::{Body, COMMAND_VERSION, proto},
-    raft::group::{GroupStatus, MembershipError, Role, Standing},
+    raft::group::{GroupStatus, MemberStatus, MembershipError, Role},
     state::{
-        DeviceFacts, State,
-        model::{Fullness, JobState, Volume, VolumeData, clock_words},
+        DeviceReports, State,
+        model::{Fullness, JobState, Volume, VolumeData, describe_clock_skew},
     },
 };
 
@@ -31,17 +31,17 @@ const MAX_SILENCE: Duration = Duration::from_millis(2_500);
 /// The client's retry delay while an earlier membership change is in progress.
 pub(super) const BUSY_RETRY_MS: u64 = 100;
 /// The timeout of a leadership transfer, which takes one message and one election.
-const HAND_OVER: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tonic::async_trait]
 impl Cluster for Api {
     async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
-        let (facts, heard) = (self.device_facts(), self.heard());
+        let (facts, soft_state) = (self.device_facts(), self.soft_state());
         let (revision, mut answer) = self
             .read(request.into_inner().stale, |state| ClusterStatus {
                 keys: self.key_states(state),
                 command_version_used: state.position().command_version_used,
-                ..totals(state, &facts, &heard)
+                ..totals(state, &facts, &soft_state)
             })
             .await?;
         let group = self.group().status();
@@ -58,13 +58,13 @@ impl Cluster for Api {
             ));
         }
         if let [old, .., new] = group.voters.as_slice() {
-            answer.reasons.push(warning("mdm".to_owned(), between(old, new)));
+            answer.reasons.push(warning("mdm".to_owned(), describe_joint_consensus(old, new)));
         }
         let me = format!("mdm {}", group.id);
-        let silence = self.group().silence();
-        match self.group().standing() {
-            Standing::Member if silence < MAX_SILENCE => {}
-            Standing::Member => {
+        let silence = self.group().since_quorum_contact();
+        match self.group().member_status() {
+            MemberStatus::Member if silence < MAX_SILENCE => {}
+            MemberStatus::Member => {
                 // Without a quorum this MDM knows only the last leader, not whether there is one now.
                 answer.leader = 0;
                 let why = format!(
@@ -73,12 +73,12 @@ impl Cluster for Api {
                 );
                 answer.reasons.push(critical(me, why));
             }
-            Standing::Waiting => {
+            MemberStatus::Waiting => {
                 let why = "waiting to be added to the cluster; run `pflex cluster add-node` or `pflex cluster \
                      replace-node` against the other MDMs";
                 answer.reasons.push(critical(me, why.to_owned()));
             }
-            Standing::Removed => {
+            MemberStatus::Removed => {
                 answer.leader = 0;
                 let why = "removed from the cluster and can be stopped; its view of the cluster is outdated";
                 answer.reasons.push(critical(me, why.to_owned()));
@@ -93,7 +93,7 @@ impl Cluster for Api {
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
         self.add_stalls(&mut answer.reasons);
-        answer.health = verdict(&answer.reasons).to_owned();
+        answer.health = overall_health(&answer.reasons).to_owned();
         Ok(Response::new(answer))
     }
 
@@ -101,7 +101,7 @@ impl Cluster for Api {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
-        self.leading()?;
+        self.require_leader()?;
         let group = self.group().status();
         let to = match request.into_inner().to {
             0 => most_advanced(&group).ok_or_else(|| {
@@ -116,20 +116,20 @@ impl Cluster for Api {
         };
         // After starting a transfer to an unreachable member, the leader would accept no writes until the next
         // election.
-        if !membership::listening(group.members.iter().filter(|(id, _)| **id == to), group.id).await[&to] {
+        if !membership::probe_members(group.members.iter().filter(|(id, _)| **id == to), group.id).await[&to] {
             let what = format!("cannot transfer leadership to MDM {to}: it is unreachable; see `pflex cluster status`");
             return Err(status::status(Reason::Precondition, what));
         }
         let mut leader = self.group().leader();
         self.group().transfer_leader(to).await.map_err(membership_error)?;
         let taken = leader.wait_for(|view| view.leader.as_ref().is_some_and(|leader| leader.id == to));
-        match tokio::time::timeout(HAND_OVER, taken).await {
+        match tokio::time::timeout(TRANSFER_TIMEOUT, taken).await {
             Ok(Ok(view)) => Ok(Response::new(TransferLeaderReply { leader: to.get(), term: view.term })),
             Ok(Err(_)) | Err(_) => {
                 let what = format!(
                     "leadership transfer to MDM {to} did not finish within {} s; check the leader with `pflex \
                          cluster status`",
-                    HAND_OVER.as_secs()
+                    TRANSFER_TIMEOUT.as_secs()
                 );
                 Err(status::status(Reason::UnknownOutcome, what))
             }
@@ -143,7 +143,7 @@ impl Cluster for Api {
             id: identity.node.get(),
             store: identity.store.as_bytes().to_vec(),
             addresses: Some(self.addresses().clone()),
-            standing: self.group().standing().text().to_owned(),
+            standing: self.group().member_status().text().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command_version: COMMAND_VERSION,
         }))
@@ -151,23 +151,23 @@ impl Cluster for Api {
 
     async fn add_node(&self, request: Request<AddNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
         let (api, request) = (self.clone(), request.into_inner());
-        self.adds_itself(request.id)?;
-        to_the_end(async move { api.add_member(request).await }).await
+        self.check_may_add_member(request.id)?;
+        run_to_completion(async move { api.add_member(request).await }).await
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
         let (api, request) = (self.clone(), request.into_inner());
-        to_the_end(async move { api.remove_member(request).await }).await
+        run_to_completion(async move { api.remove_member(request).await }).await
     }
 
     async fn replace_node(&self, request: Request<ReplaceNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
         let (api, request) = (self.clone(), request.into_inner());
-        to_the_end(async move { api.replace_member(request).await }).await
+        run_to_completion(async move { api.replace_member(request).await }).await
     }
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<SnapshotReply>, Status> {
         let api = self.clone();
-        to_the_end(async move { api.build_snapshot().await }).await
+        run_to_completion(async move { api.build_snapshot().await }).await
     }
 
     async fn end_recovery(&self, request: Request<EndRecoveryRequest>) -> Result<Response<EndRecoveryReply>, Status> {
@@ -175,7 +175,7 @@ impl Cluster for Api {
         self.propose_once(request, Body::EndRecovery(proto::EndRecovery { without })).await?;
         let is_empty = |volume: &&Volume| volume.data == VolumeData::Missing;
         let without_data =
-            self.look(|state| state.all_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
+            self.read_local(|state| state.all_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
         Ok(Response::new(EndRecoveryReply { without_data }))
     }
 
@@ -196,10 +196,10 @@ impl Cluster for Api {
 impl Api {
     /// Returns the cluster status from local state, without network calls. Other MDMs are assessed by the time of their
     /// last Raft response, which only the leader knows.
-    pub(crate) fn known_status(&self) -> ClusterStatus {
-        let (facts, heard) = (self.device_facts(), self.heard());
-        let mut answer = self.look(|state| totals(state, &facts, &heard));
-        for (id, silence) in self.group().silence_of_others() {
+    pub(crate) fn local_status(&self) -> ClusterStatus {
+        let (facts, soft_state) = (self.device_facts(), self.soft_state());
+        let mut answer = self.read_local(|state| totals(state, &facts, &soft_state));
+        for (id, silence) in self.group().since_peer_contact() {
             let why = match silence {
                 Some(silence) if silence < MAX_SILENCE => continue,
                 Some(silence) => format!("has not responded to the leader for {}", format_duration(silence)),
@@ -208,18 +208,18 @@ impl Api {
             answer.reasons.push(warning(format!("mdm {id}"), why));
         }
         if let [old, .., new] = self.group().status().voters.as_slice() {
-            answer.reasons.push(warning("mdm".to_owned(), between(old, new)));
+            answer.reasons.push(warning("mdm".to_owned(), describe_joint_consensus(old, new)));
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
         self.add_stalls(&mut answer.reasons);
-        answer.health = verdict(&answer.reasons).to_owned();
+        answer.health = overall_health(&answer.reasons).to_owned();
         answer
     }
 }
 
 /// Runs `change` to completion even if the caller disconnects. A cancelled membership change would leave Raft in joint
 /// consensus.
-async fn to_the_end<T: Send + 'static>(
+async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     // The dry-run flag is task-local, so a spawned task would not see it.
@@ -244,7 +244,7 @@ pub(super) fn membership_error(error: MembershipError) -> Status {
 }
 
 /// Describes a joint-consensus configuration for the status.
-fn between(old: &BTreeSet<MdmId>, new: &BTreeSet<MdmId>) -> String {
+fn describe_joint_consensus(old: &BTreeSet<MdmId>, new: &BTreeSet<MdmId>) -> String {
     let list = |voters: &BTreeSet<MdmId>| voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     format!(
         "a membership change is in progress: until the leader finishes it, a quorum needs both a majority of \
@@ -264,7 +264,7 @@ const UP: &str = "up";
 
 /// Lists all Raft members, probing each one's port.
 async fn members(group: &GroupStatus) -> Vec<ClusterMember> {
-    let listening = membership::listening(group.members.iter(), group.id).await;
+    let listening = membership::probe_members(group.members.iter(), group.id).await;
     let votes = |id: &MdmId| group.voters.iter().any(|voters| voters.contains(id));
     let newest = group.last_log.unwrap_or(0);
     group
@@ -312,7 +312,7 @@ fn notice(object: String, why: String) -> HealthReason {
     HealthReason { object, severity: "info".to_owned(), why }
 }
 
-fn verdict(reasons: &[HealthReason]) -> &'static str {
+fn overall_health(reasons: &[HealthReason]) -> &'static str {
     if reasons.iter().any(|reason| reason.severity == "critical") {
         "critical"
     } else if reasons.iter().any(|reason| reason.severity == "warning") {
@@ -323,13 +323,13 @@ fn verdict(reasons: &[HealthReason]) -> &'static str {
 }
 
 /// Computes the part of the status that comes from the replicated state.
-fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> ClusterStatus {
-    let mut answer = ClusterStatus { components: convert::components(state, heard), ..ClusterStatus::default() };
+fn totals(state: &State, facts: &DeviceReports, soft_state: &convert::SoftState<'_>) -> ClusterStatus {
+    let mut answer = ClusterStatus { components: convert::components(state, soft_state), ..ClusterStatus::default() };
     if let Some(cluster) = state.cluster() {
         answer.cluster_generation = cluster.generation.get();
         answer.recovering = cluster.recovering;
     }
-    recovery(state, &mut answer);
+    add_recovery_reasons(state, &mut answer);
     for sds in state.all_sds() {
         let object = format!("sds {}", sds.name);
         match (&sds.registration, sds.alive) {
@@ -350,10 +350,10 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
                 let why = state
                     .health_of(component)
                     .map_or_else(|| "down".to_owned(), |health| format!("down ({})", health.why));
-                let kept_out = state.sds_kept_out(sds.id, heard.now).map(|until| {
-                    let times = state.oscillation_of(component, heard.now)[1];
+                let kept_out = state.sds_readmission_time(sds.id, soft_state.now).map(|until| {
+                    let times = state.failure_counts(component, soft_state.now)[1];
                     let wait = format_duration(Duration::from_secs(
-                        until.get().saturating_sub(heard.now.get()).div_ceil(1_000),
+                        until.get().saturating_sub(soft_state.now.get()).div_ceil(1_000),
                     ));
                     format!(
                         "; flapping (down {times} times within an hour), so it is readmitted in {wait} at the \
@@ -371,7 +371,7 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
                 for device in state.devices_of(sds.id).filter(|device| !device.alive) {
                     let object = format!("device {} of sds {}", device.id, sds.name);
                     let refused = device.refused.as_ref().map_or_else(String::new, |refused| {
-                        format!(": its server cannot open it: {}{}", refused.why, state.refusal_outlook(device))
+                        format!(": its server cannot open it: {}{}", refused.why, state.describe_refused_device(device))
                     });
                     answer.reasons.push(warning(object, format!("{} is down{refused}", device.path)));
                 }
@@ -383,17 +383,19 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
             }
         }
     }
-    for (sdc, volumes, why) in state.silent_users() {
+    for (sdc, volumes, why) in state.inactive_clients_with_volumes() {
         answer.reasons.push(warning(format!("sdc {}", sdc.name), format!("{why}; it has {volumes} mapped")));
     }
-    for (component, ahead) in state.clocks_off() {
+    for (component, ahead) in state.skewed_clocks() {
         let Some(object) = state.component_label(component) else { continue };
-        answer.reasons.push(warning(object, clock_words(ahead)));
+        answer.reasons.push(warning(object, describe_clock_skew(ahead)));
     }
-    for (sdc, unreached) in state.unreached() {
-        answer.reasons.push(warning(format!("sdc {}", sdc.name), state.unreached_words(unreached, heard.now)));
+    for (sdc, unreached) in state.unreachable_servers() {
+        answer
+            .reasons
+            .push(warning(format!("sdc {}", sdc.name), state.describe_unreachable(unreached, soft_state.now)));
     }
-    for (id, (_, scrub)) in heard.liveness.faults() {
+    for (id, (_, scrub)) in soft_state.liveness.faults() {
         let Some(device) = state.device(id).filter(|_| scrub.found.unreadable_chunks > 0) else { continue };
         let sds = state.sds(device.sds).map_or_else(String::new, |sds| sds.name.clone());
         let why = format!(
@@ -408,8 +410,8 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
             JobState::Running => answer.rebuilds_running += 1,
             JobState::Waiting | JobState::Done => answer.rebuilds_waiting += 1,
         }
-        answer.rebuild_groups_left += u64::from(job.groups_left);
-        answer.rebuild_groups_done += job.groups_done;
+        answer.rebuild_groups_left += u64::from(job.pgs_left);
+        answer.rebuild_groups_done += job.pgs_done;
     }
     for pool in state.all_pools() {
         let usage = state.usage_of(pool);
@@ -419,8 +421,8 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
         if let Some(left) = space.left {
             answer.writable_bytes = Some(answer.writable_bytes().saturating_add(left.writable.get()));
         }
-        answer.reasons.extend(space.filling.map(|filling| {
-            let why = filling.words();
+        answer.reasons.extend(space.fullness.map(|filling| {
+            let why = filling.describe();
             match filling.stage {
                 Fullness::Filling => notice(object.clone(), why),
                 Fullness::NearlyFull => warning(object.clone(), why),
@@ -455,8 +457,8 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
             );
             answer.reasons.push(warning(object.clone(), why));
         }
-        if let Some(no_place) = pool.no_place {
-            answer.reasons.push(warning(object.clone(), no_place.words().to_owned()));
+        if let Some(no_place) = pool.placement_problem {
+            answer.reasons.push(warning(object.clone(), no_place.describe().to_owned()));
         }
         if usage.unassigned > 0 {
             let why = format!(
@@ -470,10 +472,10 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
 }
 
 /// The maximum number of PGs or devices listed in one health reason.
-const NAMED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// S19: adds the servers that a restored cluster waits for, and the devices and PGs that it does not know.
-fn recovery(state: &State, answer: &mut ClusterStatus) {
+fn add_recovery_reasons(state: &State, answer: &mut ClusterStatus) {
     let awaited = state.awaited_sds();
     let names = awaited.iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone()));
     answer.awaited_sds = names.collect();
@@ -499,9 +501,11 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
     answer.reasons.push(critical("cluster".to_owned(), why));
     for sds in &awaited {
         let object = state.sds(*sds).map_or_else(|| format!("sds #{sds}"), |sds| format!("sds {}", sds.name));
-        answer.reasons.push(warning(object, format!("{} not reported since the restore", state.what_is_awaited(*sds))));
+        answer
+            .reasons
+            .push(warning(object, format!("{} not reported since the restore", state.describe_awaited_sds(*sds))));
     }
-    let missing: Vec<String> = state.unknown_devices().iter().take(NAMED).map(ToString::to_string).collect();
+    let missing: Vec<String> = state.unknown_devices().iter().take(MAX_LISTED).map(ToString::to_string).collect();
     if !missing.is_empty() {
         let why = format!(
             "devices {} hold replicas but were added after the backup; add their servers again with `pflex sds \
@@ -511,9 +515,9 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
         answer.reasons.push(warning("cluster".to_owned(), why));
     }
     let unknown: Vec<String> =
-        state.unknown_groups().filter(|row| state.pool(row.pg.pool).is_none()).map(|row| row.pg.to_string()).collect();
+        state.unknown_pgs().filter(|row| state.pool(row.pg.pool).is_none()).map(|row| row.pg.to_string()).collect();
     if !unknown.is_empty() {
-        let named = unknown.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
+        let named = unknown.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
         let why = format!(
             "{} placement groups on devices are not in the backup or any catalog so far: {named}; their chunks \
                  are kept",

@@ -18,22 +18,22 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Status, service::Interceptor};
 
 use super::{
-    convert::Heard, cuts::Servers, dry_run, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes,
-    refusals::Refusals, schedules::Schedules, switch::Switch, temporary_mappings::TemporaryMappings,
-    witnesses::Witnesses,
+    convert::SoftState, cuts::ServerStreams, dry_run, error, gate, guesses::LoginThrottle, map::MapFeed,
+    promotion::Freezes, refusals::DeniedRequests, schedules::Schedules, switch::TlsMigration,
+    temporary_mappings::TemporaryMappings, witnesses::RollbackDetector,
 };
 use crate::{
     command::{Answer, Body, Command, FIRST_VERSION, Request},
     liveness::{Liveness, Reports},
-    raft::{EncodedCommand, ProposeError, RaftGroup, ReadError, group::PROPOSALS},
+    raft::{EncodedCommand, ProposeError, RaftGroup, ReadError, group::MAX_PROPOSALS},
     state::State,
 };
 
 /// How long a request waits out a leadership transfer. An election after a crash takes longer; the client should then
 /// try other MDMs.
-const HAND_OVER: Duration = Duration::from_millis(300);
+const TRANSFER_WAIT: Duration = Duration::from_millis(300);
 /// The initial backoff, doubled on each retry, while a new leader waits for a quorum to acknowledge its first append.
-const FIRST_ANSWERS: Duration = Duration::from_millis(3);
+const QUORUM_ACK_BACKOFF: Duration = Duration::from_millis(3);
 
 /// Concurrency limits of one MDM. Excess requests are refused with a retry delay. Raft has its own port and threads and
 /// is not affected.
@@ -52,7 +52,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { connections: 8_192, proposals: PROPOSALS, reads: 8_192 }
+        Self { connections: 8_192, proposals: MAX_PROPOSALS, reads: 8_192 }
     }
 }
 
@@ -72,15 +72,15 @@ struct Inner {
     /// Limits the reads in flight.
     reads: Semaphore,
     /// Serializes Raft membership changes.
-    changing: tokio::sync::Mutex<()>,
+    membership_lock: tokio::sync::Mutex<()>,
     freezes: Freezes,
-    witnesses: Witnesses,
-    refusals: Refusals,
-    servers: Servers,
+    rollback_detector: RollbackDetector,
+    denied_requests: DeniedRequests,
+    server_streams: ServerStreams,
     temporary_mappings: TemporaryMappings,
     schedules: Schedules,
-    guesses: Mutex<Guesses>,
-    switch: Mutex<Switch>,
+    login_throttle: Mutex<LoginThrottle>,
+    tls_migration: Mutex<TlsMigration>,
     /// A per-process key from which secrets are derived, so that a retried request gets the same secret.
     salt: hmac::Key,
 }
@@ -96,9 +96,9 @@ impl Api {
         log_reporter: Reporter,
         shutdown: Shutdown,
     ) -> Self {
-        let (reports, changing) = (Reports::default(), tokio::sync::Mutex::default());
+        let (reports, membership_lock) = (Reports::default(), tokio::sync::Mutex::default());
         let reads = Semaphore::new(limits.reads);
-        let (freezes, witnesses) = (Freezes::default(), Witnesses::default());
+        let (freezes, rollback_detector) = (Freezes::default(), RollbackDetector::default());
         Self(Arc::new(Inner {
             cluster,
             group,
@@ -109,15 +109,15 @@ impl Api {
             addresses,
             log_reporter,
             reads,
-            changing,
+            membership_lock,
             freezes,
-            witnesses,
-            refusals: Refusals::default(),
-            servers: Servers::default(),
+            rollback_detector,
+            denied_requests: DeniedRequests::default(),
+            server_streams: ServerStreams::default(),
             temporary_mappings: TemporaryMappings::default(),
             schedules: Schedules::default(),
-            guesses: Mutex::default(),
-            switch: Mutex::default(),
+            login_throttle: Mutex::default(),
+            tls_migration: Mutex::default(),
             salt: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
         }))
     }
@@ -130,8 +130,8 @@ impl Api {
         &self.0.addresses
     }
 
-    pub(crate) fn changing(&self) -> &tokio::sync::Mutex<()> {
-        &self.0.changing
+    pub(crate) fn membership_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.0.membership_lock
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -156,9 +156,9 @@ impl Api {
     }
 
     /// Returns the heartbeat and health report data, which is current only on the leader.
-    pub(crate) fn heard(&self) -> Heard<'_> {
-        let leading = self.0.group.leader().get().leading;
-        Heard { reports: &self.0.reports, liveness: &self.0.liveness, now: self.log_time(), leading }
+    pub(crate) fn soft_state(&self) -> SoftState<'_> {
+        let is_leader = self.0.group.leader().get().is_leader;
+        SoftState { reports: &self.0.reports, liveness: &self.0.liveness, now: self.log_time(), is_leader }
     }
 
     pub(crate) fn freezes(&self) -> &Freezes {
@@ -166,18 +166,18 @@ impl Api {
     }
 
     /// Returns the callers that have seen more of the cluster's history than this MDM has.
-    pub(crate) fn witnesses(&self) -> &Witnesses {
-        &self.0.witnesses
+    pub(crate) fn rollback_detector(&self) -> &RollbackDetector {
+        &self.0.rollback_detector
     }
 
     /// Returns the refused requests that are not yet in the audit log.
-    pub(super) fn refusals(&self) -> &Refusals {
-        &self.0.refusals
+    pub(super) fn denied_requests(&self) -> &DeniedRequests {
+        &self.0.denied_requests
     }
 
     /// Returns the servers' snapshot barrier streams and layer reports (leader only).
-    pub(super) fn servers(&self) -> &Servers {
-        &self.0.servers
+    pub(super) fn server_streams(&self) -> &ServerStreams {
+        &self.0.server_streams
     }
 
     pub(super) fn schedules(&self) -> &Schedules {
@@ -189,13 +189,13 @@ impl Api {
     }
 
     /// Locks this MDM's login throttling state.
-    pub(super) fn guesses(&self) -> MutexGuard<'_, Guesses> {
-        self.0.guesses.lock().expect("no code panics while it holds this lock")
+    pub(super) fn login_throttle(&self) -> MutexGuard<'_, LoginThrottle> {
+        self.0.login_throttle.lock().expect("no code panics while it holds this lock")
     }
 
     /// Locks the state of the TLS migration.
-    pub(super) fn switch(&self) -> MutexGuard<'_, Switch> {
-        self.0.switch.lock().expect("no code panics while it holds this lock")
+    pub(super) fn tls_migration(&self) -> MutexGuard<'_, TlsMigration> {
+        self.0.tls_migration.lock().expect("no code panics while it holds this lock")
     }
 
     pub(super) fn salt(&self) -> &hmac::Key {
@@ -214,12 +214,12 @@ impl Api {
     /// Proposes `body` and waits for its result. With a session's request id it is executed exactly once. Without one
     /// every retry is executed, so the command must be idempotent or compare-and-set.
     pub(crate) async fn propose(&self, request: Option<RequestId>, body: Body) -> Result<(Revision, Answer), Status> {
-        self.owns_session(request)?;
-        if body.since() > FIRST_VERSION && self.0.group.leader().get().leading {
-            self.everyone_applies(body.since()).await?;
+        self.check_session_owner(request)?;
+        if body.since() > FIRST_VERSION && self.0.group.leader().get().is_leader {
+            self.require_command_version(body.since()).await?;
         }
         self.stop_dry_run_at(&body).await?;
-        if let Some(note) = self.unnoted_layer_support(&body) {
+        if let Some(note) = self.unrecorded_layer_support(&body) {
             Box::pin(self.propose(None, note)).await?;
         }
         let command = match request {
@@ -227,19 +227,21 @@ impl Api {
             Some(_) | None => Command::internal(wall_ms(), body),
         };
         let command = EncodedCommand::from(command);
-        let (patience, mut pause) = (Instant::now() + HAND_OVER, FIRST_ANSWERS);
+        let (deadline, mut pause) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
         let outcome = loop {
-            gate::in_time()?;
+            gate::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
                 Ok(outcome) => break outcome,
                 // Nothing was appended to the log, so a retry is safe.
-                Err(ProposeError::NotLeader { leader: None, .. }) => self.elected_here(patience, &mut pause).await?,
+                Err(ProposeError::NotLeader { leader: None, .. }) => {
+                    self.wait_for_election(deadline, &mut pause).await?
+                }
                 Err(error) => return Err(error::from_propose(error)),
             }
         };
         let revision = Revision(outcome.revision);
         match outcome.result {
-            Some(Answer::Error(refusal)) => Err(error::from_refusal(&refusal)),
+            Some(Answer::Error(refusal)) => Err(error::from_rejection(&refusal)),
             Some(answer) => Ok((revision, answer)),
             None => {
                 Err(status::status(Reason::Internal, "internal error: the command was applied but returned no result"))
@@ -267,16 +269,16 @@ impl Api {
 
     /// Reads the state: linearizably, or from this MDM's local copy if `stale` is set.
     pub(crate) async fn read<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
-        let Ok(_place) = self.0.reads.try_acquire() else { return Err(error::busy_reading()) };
+        let Ok(_place) = self.0.reads.try_acquire() else { return Err(error::too_many_reads()) };
         if stale {
             return Ok(self.0.group.read_stale(f));
         }
-        let (patience, mut pause) = (Instant::now() + HAND_OVER, FIRST_ANSWERS);
+        let (deadline, mut pause) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
         loop {
-            gate::in_time()?;
+            gate::check_deadline()?;
             match self.0.group.read_barrier().await {
                 Ok(()) => return Ok(self.0.group.read_stale(f)),
-                Err(ReadError::NotLeader { leader: None, .. }) => self.elected_here(patience, &mut pause).await?,
+                Err(ReadError::NotLeader { leader: None, .. }) => self.wait_for_election(deadline, &mut pause).await?,
                 Err(error) => return Err(error::from_read(error)),
             }
         }
@@ -284,42 +286,43 @@ impl Api {
 
     /// Reads the local state without a read barrier. It includes every command whose proposal through this MDM has
     /// returned.
-    pub(crate) fn look<T>(&self, f: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn read_local<T>(&self, f: impl FnOnce(&State) -> T) -> T {
         self.0.group.read_stale(f).1
     }
 
     /// Returns the term if this MDM is the leader and in contact with a quorum; otherwise a not-leader error.
-    pub(crate) fn leading(&self) -> Result<u64, Status> {
-        self.0.group.leads().ok_or_else(|| self.not_leader())
+    pub(crate) fn require_leader(&self) -> Result<u64, Status> {
+        self.0.group.leader_term().ok_or_else(|| self.not_leader())
     }
 
     /// Like [`leading`](Self::leading), but also requires an applied entry of the current term: until then a new leader
     /// may lack its predecessor's last entries. Use it before a final refusal for something missing from the state.
-    pub(super) fn leading_and_caught_up(&self) -> Result<(), Status> {
-        if self.0.group.has_applied_term(self.leading()?) { Ok(()) } else { Err(self.not_leader()) }
+    pub(super) fn require_caught_up_leader(&self) -> Result<(), Status> {
+        if self.0.group.has_applied_term(self.require_leader()?) { Ok(()) } else { Err(self.not_leader()) }
     }
 
     /// Returns the log time from which components extrapolate (S20). It is valid only on a leader in contact with a
     /// quorum, so leadership is checked after the clock is read.
     pub(crate) fn stamp(&self, term: u64) -> Result<LogTime, Status> {
         let now = self.log_time();
-        if self.leading()? == term { Ok(now) } else { Err(self.not_leader()) }
+        if self.require_leader()? == term { Ok(now) } else { Err(self.not_leader()) }
     }
 
     pub(crate) fn not_leader(&self) -> Status {
         let view = self.0.group.leader().get();
-        let (id, address) = view.leader.filter(|_| !view.leading).map(|l| (l.id, l.api_address)).unzip();
+        let (id, address) = view.leader.filter(|_| !view.is_leader).map(|l| (l.id, l.api_address)).unzip();
         status::not_leader(&LeaderHint { id, address, term: view.term })
     }
 
-    /// Waits until `patience` for a leader. Returns `Ok` if this MDM is elected, so that the request is retried here. A
+    /// Waits until `deadline` for a leader. Returns `Ok` if this MDM is elected, so that the request is retried here. A
     /// leadership transfer takes tens of milliseconds, less than the backoff of a client that searches for the leader.
-    async fn elected_here(&self, patience: Instant, pause: &mut Duration) -> Result<(), Status> {
+    async fn wait_for_election(&self, deadline: Instant, pause: &mut Duration) -> Result<(), Status> {
         let me = self.0.group.identity().node;
         let mut leader = self.0.group.leader();
-        let named = leader.wait_for(|view| view.leading || view.leader.as_ref().is_some_and(|leader| leader.id != me));
-        let leading = matches!(tokio::time::timeout_at(patience, named).await, Ok(Ok(view)) if view.leading);
-        if !leading || Instant::now() >= patience {
+        let named =
+            leader.wait_for(|view| view.is_leader || view.leader.as_ref().is_some_and(|leader| leader.id != me));
+        let leading = matches!(tokio::time::timeout_at(deadline, named).await, Ok(Ok(view)) if view.is_leader);
+        if !leading || Instant::now() >= deadline {
             return Err(self.not_leader());
         }
         // Elected, but not yet acknowledged by a quorum. Many requests may wait here, so back off exponentially to
@@ -331,7 +334,7 @@ impl Api {
 
     /// Refuses a caller that has seen a newer cluster generation: an MDM from before a restore must not undo that
     /// restore (S19).
-    pub(crate) fn is_not_older(&self, theirs: u64) -> Result<(), Status> {
+    pub(crate) fn check_generation(&self, theirs: u64) -> Result<(), Status> {
         let ours = self.0.group.generation().get();
         if ours == 0 || theirs <= ours {
             return Ok(());
@@ -344,8 +347,8 @@ impl Api {
     }
 
     /// Returns the interceptor that checks that a caller belongs to this cluster.
-    pub(crate) fn guard(&self) -> Guard {
-        Guard { cluster: self.0.cluster.to_string(), api: self.clone() }
+    pub(crate) fn cluster_guard(&self) -> ClusterGuard {
+        ClusterGuard { cluster: self.0.cluster.to_string(), api: self.clone() }
     }
 }
 
@@ -359,12 +362,12 @@ fn request_of(id: RequestId) -> Request {
 
 /// Refuses callers that claim another cluster id, a newer cluster generation, or history that this MDM lacks.
 #[derive(Clone)]
-pub(crate) struct Guard {
+pub(crate) struct ClusterGuard {
     cluster: String,
     api: Api,
 }
 
-impl Interceptor for Guard {
+impl Interceptor for ClusterGuard {
     fn call(&mut self, request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
         match request.metadata().get(status::CLUSTER_ID) {
             Some(theirs) if theirs.as_bytes() != self.cluster.as_bytes() => {
@@ -376,8 +379,8 @@ impl Interceptor for Guard {
             Some(_) | None => {
                 let generation = request.metadata().get(status::CLUSTER_GENERATION);
                 let generation = generation.and_then(|value| value.to_str().ok()?.parse().ok());
-                self.api.is_not_older(generation.unwrap_or(0))?;
-                self.api.has_what_was_followed(request.metadata())?;
+                self.api.check_generation(generation.unwrap_or(0))?;
+                self.api.check_caller_history(request.metadata())?;
                 Ok(request)
             }
         }

@@ -10,8 +10,8 @@ use crate::{
     state::{
         MapChange, MapEvent, ObjectRef, State,
         model::{
-            Access, Addresses, Component, Device, Domain, Kind, Mapping, NodeMetadata, OpenCut, Pg, Pool, Purpose,
-            Registration, Sdc, Sds, Status, TokenMode, Volume, VolumeData, VolumeTree, WritePolicy,
+            Access, Addresses, BarrierPurpose, Component, Device, Domain, Kind, Mapping, NodeMetadata, OpenBarrier, Pg,
+            Pool, Registration, Sdc, Sds, Status, TokenMode, Volume, VolumeData, VolumeTree, WritePolicy,
         },
     },
 };
@@ -53,7 +53,7 @@ fn addresses(addresses: &Addresses) -> pb::Addresses {
 
 /// Returns a hash that distinguishes process starts without revealing the process id, which authenticates the
 /// registered process.
-fn process_mark(process: ProcessId) -> Vec<u8> {
+fn process_fingerprint(process: ProcessId) -> Vec<u8> {
     const BYTES: usize = 8;
     ring::digest::digest(&ring::digest::SHA256, process.as_bytes()).as_ref()[..BYTES].to_vec()
 }
@@ -149,7 +149,7 @@ fn mapping(mapping: &Mapping) -> pb::Mapping {
 pub(crate) fn volume<'a>(
     volume: &Volume,
     mappings: impl Iterator<Item = &'a Mapping>,
-    cut: Option<OpenCut>,
+    barrier: Option<OpenBarrier>,
 ) -> pb::Volume {
     let token_mode = match volume.token_mode {
         TokenMode::Lease => pb::TokenMode::Lease,
@@ -169,17 +169,17 @@ pub(crate) fn volume<'a>(
         without_data: volume.data == VolumeData::Missing,
         wrapped_key: volume.wrapped_key.clone(),
         head_layer_id: (volume.head != volume.layer).then_some(volume.head.get()),
-        cut: cut.map(|cut| pb::OpenCut {
-            id: cut.id.0,
-            attempt: cut.attempt,
-            from_layer_id: cut.from.get(),
-            void: cut.void,
-            hold_from_byte: cut.purpose.holds_from(),
-            must_be_empty: matches!(cut.purpose, Purpose::Shrink { discard_data: false, .. }),
+        cut: barrier.map(|barrier| pb::OpenCut {
+            id: barrier.id.0,
+            attempt: barrier.attempt,
+            from_layer_id: barrier.from.get(),
+            void: barrier.void,
+            hold_from_byte: barrier.purpose.pauses_io_from(),
+            must_be_empty: matches!(barrier.purpose, BarrierPurpose::Shrink { discard_data: false, .. }),
         }),
         frozen: volume.frozen,
-        snapshot_of: volume.of.map_or(0, VolumeId::get),
-        taken_by: volume.taken.map_or(0, |cut| cut.0),
+        snapshot_of: volume.snapshot_of.map_or(0, VolumeId::get),
+        taken_by: volume.created_by_barrier.map_or(0, |barrier| barrier.0),
         protected_until_ms: volume.protected.map_or(0, |protected| protected.until_wall_ms),
         protected_until_log_ms: volume.protected.map_or(0, |protected| protected.until.get()),
         policy_id: volume.tick.map_or(0, |tick| tick.policy.0),
@@ -191,14 +191,14 @@ pub(crate) fn volume<'a>(
 
 /// Converts a volume, with its mappings and any open snapshot barrier.
 pub(crate) fn volume_in(state: &State, row: &Volume) -> pb::Volume {
-    volume(row, state.mappings_of(row.id), state.open_cut_of(row))
+    volume(row, state.mappings_of(row.id), state.open_barrier_of(row))
 }
 
 /// Builds the full cluster map at `revision`.
 pub(crate) fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
     let (cluster_id, cluster_generation) =
         state.cluster().map(|c| (c.id.as_bytes().to_vec(), c.generation.get())).unwrap_or_default();
-    let (last_volume, unaccounted) = state.accounts_of_volumes().unzip();
+    let (last_volume, unaccounted) = state.volume_id_accounting().unzip();
     let volume_ids = |(first, last): &(VolumeId, VolumeId)| pb::VolumeIds { first: first.get(), last: last.get() };
     pb::ClusterMap {
         cluster_id,
@@ -230,7 +230,7 @@ pub(crate) fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             MapChange::Pg(row) => update.pgs.push(pg(row)),
             MapChange::Sdc(row) => update.sdcs.push(sdc(row)),
             MapChange::Tree(row) => update.trees.push(row.to_message()),
-            MapChange::Volume(row, mappings, cut) => update.volumes.push(volume(row, mappings.iter(), *cut)),
+            MapChange::Volume(row, mappings, barrier) => update.volumes.push(volume(row, mappings.iter(), *barrier)),
             // A separate field, because older watchers do not know this object kind.
             MapChange::Removed(ObjectRef::Tree(id)) => update.removed_tree_ids.push(id.get()),
             MapChange::Removed(object) => update.removed.extend(removed(*object)),
@@ -265,55 +265,58 @@ pub(crate) fn status_of(state: &State, component: Component, registered: bool) -
 }
 
 /// The leader's soft state about components: heartbeats and health reports.
-pub(crate) struct Heard<'a> {
+pub(crate) struct SoftState<'a> {
     pub(crate) reports: &'a Reports,
     pub(crate) liveness: &'a Liveness,
     /// The current log time.
     pub(crate) now: LogTime,
     /// Whether this MDM is the leader. On a follower the data is stale.
-    pub(crate) leading: bool,
+    pub(crate) is_leader: bool,
 }
 
-impl Heard<'_> {
-    fn ms_ago(&self, component: Component) -> Option<u64> {
-        let beat = if component.kind == Kind::Sds { self.liveness.silence(component.id.into()) } else { None };
-        let silence = beat.into_iter().chain(self.reports.silence(component)).min().filter(|_| self.leading)?;
+impl SoftState<'_> {
+    fn last_seen_ms_ago(&self, component: Component) -> Option<u64> {
+        let since_heartbeat =
+            if component.kind == Kind::Sds { self.liveness.silence(component.id.into()) } else { None };
+        let silence =
+            since_heartbeat.into_iter().chain(self.reports.silence(component)).min().filter(|_| self.is_leader)?;
         u64::try_from(silence.as_millis()).ok()
     }
 }
 
 /// Lists all components in the discovery registry.
-pub(crate) fn components(state: &State, heard: &Heard<'_>) -> Vec<pb::Component> {
-    let sds = state.all_sds().map(|sds| sds_component(state, heard, sds));
-    let sdcs = state.all_sdcs().map(|sdc| sdc_component(state, heard, sdc));
-    let nodes =
-        state.all_nodes().map(|node| component_row(state, heard, node.component, &node.name, Some(&node.registration)));
+pub(crate) fn components(state: &State, soft_state: &SoftState<'_>) -> Vec<pb::Component> {
+    let sds = state.all_sds().map(|sds| sds_component(state, soft_state, sds));
+    let sdcs = state.all_sdcs().map(|sdc| sdc_component(state, soft_state, sdc));
+    let nodes = state
+        .all_nodes()
+        .map(|node| component_row(state, soft_state, node.component, &node.name, Some(&node.registration)));
     nodes.chain(sds).chain(sdcs).collect()
 }
 
-pub(crate) fn sds_component(state: &State, heard: &Heard<'_>, sds: &Sds) -> pb::Component {
+pub(crate) fn sds_component(state: &State, soft_state: &SoftState<'_>, sds: &Sds) -> pb::Component {
     let component = Component { kind: Kind::Sds, id: SdsId::get(sds.id) };
-    let kept_out = state.sds_kept_out(sds.id, heard.now).filter(|_| !sds.alive);
+    let kept_out = state.sds_readmission_time(sds.id, soft_state.now).filter(|_| !sds.alive);
     pb::Component {
         kept_out_until_log_ms: kept_out.map_or(0, LogTime::get),
-        ..component_row(state, heard, component, &sds.name, sds.registration.as_ref())
+        ..component_row(state, soft_state, component, &sds.name, sds.registration.as_ref())
     }
 }
 
-pub(crate) fn sdc_component(state: &State, heard: &Heard<'_>, sdc: &Sdc) -> pb::Component {
+pub(crate) fn sdc_component(state: &State, soft_state: &SoftState<'_>, sdc: &Sdc) -> pb::Component {
     let component = Component { kind: Kind::Sdc, id: sdc.id.get() };
-    component_row(state, heard, component, &sdc.name, sdc.registration.as_ref())
+    component_row(state, soft_state, component, &sdc.name, sdc.registration.as_ref())
 }
 
 fn component_row(
     state: &State,
-    heard: &Heard<'_>,
+    soft_state: &SoftState<'_>,
     component: Component,
     name: &str,
     registration: Option<&Registration>,
 ) -> pb::Component {
     let health = state.health_of(component);
-    let [minute, hour, day] = state.oscillation_of(component, heard.now);
+    let [minute, hour, day] = state.failure_counts(component, soft_state.now);
     pb::Component {
         kind: kind(component.kind).into(),
         id: component.id,
@@ -325,14 +328,14 @@ fn component_row(
         registrations: registration.map_or(0, |r| r.count),
         why: health.map(|health| health.why.clone()).unwrap_or_default(),
         since_log_ms: health.map_or(0, |health| health.since.get()),
-        heard_ms_ago: heard.ms_ago(component),
+        heard_ms_ago: soft_state.last_seen_ms_ago(component),
         oscillation: Some(pb::Oscillation { minute, hour, day }),
-        host: state.machine_of(component).map(machine),
+        host: state.host_of(component).map(host_info),
         kept_out_until_log_ms: 0,
     }
 }
 
-fn machine(metadata: &NodeMetadata) -> pb::HostInfo {
+fn host_info(metadata: &NodeMetadata) -> pb::HostInfo {
     let NodeMetadata { component: _, host_name, os, kernel, architecture, booted_at_ms, cores, memory_bytes } =
         metadata.clone();
     pb::HostInfo { host_name, os, kernel, architecture, booted_at_ms, cores, memory_bytes }
@@ -351,7 +354,7 @@ pub(crate) fn registration(registration: &Registration) -> pb::RegistrationRow {
         version: registration.version.clone(),
         host_name: registration.host_name.clone(),
         addresses: Some(addresses(&registration.addresses)),
-        process_mark: process_mark(registration.process),
+        process_mark: process_fingerprint(registration.process),
     }
 }
 

@@ -12,33 +12,35 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error, reach::Caller};
+use super::{Api, convert, error, reach::RegistrationOrigin};
 use crate::{
     command::{Answer, Body, proto},
-    liveness::Lives,
+    liveness::ProcessStatus,
     state::{State, model::Registration},
 };
 
 #[tonic::async_trait]
 impl Discovery for Api {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterReply>, Status> {
-        let ends = request.extensions().get::<Peer>().and_then(Peer::ends);
+        let endpoints = request.extensions().get::<Peer>().and_then(Peer::socket_addresses);
         let request = request.into_inner();
         let ours = self.cluster();
         if !request.cluster_id.is_empty() && request.cluster_id != ours.as_bytes() {
             let what = format!("{}: its store belongs to another cluster; this is cluster {ours}", request.name);
             return Err(status::status(Reason::WrongCluster, what));
         }
-        self.is_not_older(request.cluster_generation)?;
-        self.registers_as_itself(request.kind(), &request.name)?;
+        self.check_generation(request.cluster_generation)?;
+        self.check_registration_identity(request.kind(), &request.name)?;
         if let Some(addresses) = request.addresses.as_ref().filter(|_| request.kind() == ComponentKind::Sds) {
             let mdms = self.group().members().get().apis;
-            if let Some(why) = (Caller { ends, mdms: &mdms }).refuses(&request.name, &addresses.data) {
+            if let Some(why) =
+                (RegistrationOrigin { endpoints, mdms: &mdms }).rejection_reason(&request.name, &addresses.data)
+            {
                 return Err(status::status(Reason::Invalid, why));
             }
         }
         if request.kind() == ComponentKind::Sds {
-            self.is_no_clone(&request)?;
+            self.reject_duplicate_server(&request)?;
         }
         if request.introduce {
             return self.introduce(&request).await.map(Response::new);
@@ -48,7 +50,7 @@ impl Discovery for Api {
                 format!("{} is not a member of this cluster; add it with `pflex cluster add-node`", request.name);
             return Err(status::status(Reason::Precondition, what));
         }
-        let follows_layers = request.follows_layers && self.everyone_knows_layers().await;
+        let follows_layers = request.follows_layers && self.all_members_support_layers().await;
         // Both enums use the same numbers; the state machine rejects an invalid kind.
         let body = Body::RegisterComponent(proto::RegisterComponent {
             kind: request.kind,
@@ -77,15 +79,15 @@ impl Discovery for Api {
                 .collect(),
         });
         let (revision, answer) = self.propose(request.request, body).await?;
-        let Answer::Registered(registered) = answer else { return Err(error::odd_answer()) };
+        let Answer::Registered(registered) = answer else { return Err(error::unexpected_result()) };
         Ok(Response::new(RegisterReply {
             cluster_id: ours.as_bytes().to_vec(),
             id: registered.id,
             device_ids: registered.device_ids,
-            cluster_generation: self.look(|state| state.cluster().map_or(0, |c| c.generation.get())),
+            cluster_generation: self.read_local(|state| state.cluster().map_or(0, |c| c.generation.get())),
             revision: revision.get(),
             registrations: registered.registrations,
-            recovering: self.look(State::is_recovering),
+            recovering: self.read_local(State::is_recovering),
             awaited: false,
             devices: Vec::new(),
             removed_below: 0,
@@ -94,7 +96,7 @@ impl Discovery for Api {
     }
 
     async fn topology(&self, request: Request<TopologyRequest>) -> Result<Response<TopologyReply>, Status> {
-        let heard = self.heard();
+        let heard = self.soft_state();
         let (revision, components) =
             self.read(request.into_inner().stale, |state| convert::components(state, &heard)).await?;
         Ok(Response::new(TopologyReply {
@@ -115,11 +117,11 @@ impl Api {
     /// configuration, and would replace the live server with older data. A restart is not delayed: the old process's
     /// heartbeat stream ends with it, and a leader that has no heartbeats yet accepts a process at the same address as
     /// the successor.
-    fn is_no_clone(&self, request: &RegisterRequest) -> Result<(), Status> {
+    fn reject_duplicate_server(&self, request: &RegisterRequest) -> Result<(), Status> {
         // Only the leader receives heartbeats.
-        self.leading()?;
+        self.require_leader()?;
         let name = request.name.as_str();
-        let known = self.look(|state| {
+        let known = self.read_local(|state| {
             let sds = state.sds_registering_as(name)?;
             let registered = sds.registration.as_ref()?;
             let other = registered.process.as_bytes() != request.process_id.as_slice() && !registered.is_void();
@@ -129,17 +131,17 @@ impl Api {
         });
         let Some((sds, alive, process, address, settings)) = known else { return Ok(()) };
         let same_place = request.addresses.as_ref().is_some_and(|own| own.control == address);
-        let what = match self.liveness().lives(&settings, sds, process) {
-            Lives::Yes(quiet) => format!(
+        let what = match self.liveness().process_status(&settings, sds, process) {
+            ProcessStatus::Alive(quiet) => format!(
                 "is already active at {address} (last heartbeat {} ago), so this one is a clone or has a \
                      duplicate name; give it its own name and devices, or stop the other server first to replace \
                      it",
                 format_duration(quiet)
             ),
-            Lives::NotKnownYet if alive && !same_place => {
+            ProcessStatus::Unknown if alive && !same_place => {
                 format!("may still be active at {address}; the new MDM leader will know within seconds, so retry")
             }
-            Lives::NotKnownYet | Lives::No => return Ok(()),
+            ProcessStatus::Unknown | ProcessStatus::Dead => return Ok(()),
         };
         Err(status::status(Reason::Precondition, format!("server {name} {what}")))
     }
@@ -167,7 +169,7 @@ impl Api {
                         KnownDevice {
                             uuid: device.uuid.as_bytes().to_vec(),
                             incarnation: device.incarnation.get(),
-                            as_it_is: device.refused.as_ref().is_some_and(|refused| refused.as_it_is),
+                            as_it_is: device.refused.as_ref().is_some_and(|refused| refused.use_older_files),
                             journal_groups: device.journal_groups.max(heard.map_or(0, |(_, groups)| *groups)),
                         }
                     });

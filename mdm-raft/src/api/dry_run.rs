@@ -133,11 +133,11 @@ impl Api {
         let Ok(scratch) = SCRATCH.try_with(Arc::clone) else { return Ok(()) };
         let one_copy = scratch.lock_owned().await;
         self.read(false, |_| ()).await?;
-        let bodies: Vec<Body> = self.unnoted_layer_support(body).into_iter().chain([body.clone()]).collect();
+        let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
         let api = self.clone();
         // Copying and dropping a large state takes too long for a thread of the runtime.
         let applied = tokio::task::spawn_blocking(move || {
-            let (_one_copy, mut state) = (one_copy, api.look(State::clone));
+            let (_one_copy, mut state) = (one_copy, api.read_local(State::clone));
             bodies.into_iter().fold(None, |_, body| {
                 let revision = Revision(state.revision().get() + 1);
                 state.apply(revision, api.log_time(), &Command::internal(wall_ms(), body)).outcome.result
@@ -145,7 +145,7 @@ impl Api {
         });
         let answer = applied.await.map_err(|error| status::status(Reason::Internal, error.to_string()))?;
         if let Some(Answer::Error(refusal)) = answer {
-            return Err(error::from_refusal(&refusal));
+            return Err(error::from_rejection(&refusal));
         }
         // The servers, not the state, refuse a shrink that would cut off data.
         if let Body::BeginCut(begin) = body

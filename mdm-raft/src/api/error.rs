@@ -14,7 +14,7 @@ const BUSY_RETRY_MS: u64 = 50;
 const BOOTSTRAP_RETRY_MS: u64 = 200;
 
 /// Converts the state machine's rejection of a command.
-pub(super) fn from_refusal(error: &proto::Error) -> Status {
+pub(super) fn from_rejection(error: &proto::Error) -> Status {
     let message = error.to_string();
     let reason = match error.code() {
         ErrorCode::Invalid => Reason::Invalid,
@@ -58,7 +58,7 @@ fn not_leader(leader: Option<LeaderInfo>, term: u64) -> Status {
 }
 
 /// Returns the error for reaching the limit of concurrent reads.
-pub(super) fn busy_reading() -> Status {
+pub(super) fn too_many_reads() -> Status {
     status::overloaded("this MDM is overloaded (too many reads in flight); retry later", BUSY_RETRY_MS)
 }
 
@@ -76,6 +76,6 @@ pub(super) fn not_found(kind: &str, name: &str) -> Status {
 }
 
 /// Returns the error for a result whose type does not match the command, which is a bug.
-pub(super) fn odd_answer() -> Status {
+pub(super) fn unexpected_result() -> Status {
     status::status(Reason::Internal, "internal error: the command returned a result of the wrong type")
 }

@@ -19,12 +19,12 @@ use tonic::{
     server::NamedService,
 };
 
-use super::{Api, watched::watched};
+use super::{Api, watched::end_on_expiry};
 
 /// The request timeout. Longer than the slowest request, a Raft snapshot of the largest cluster. Streams respond at
 /// once and are not limited.
-const LONGEST: Duration = Duration::from_secs(120);
-const TIMEOUT: &str = "grpc-timeout";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 tokio::task_local! {
     /// The deadline of the current request, if the caller set one.
@@ -32,7 +32,7 @@ tokio::task_local! {
 }
 
 /// Fails if the current request's deadline has passed. Call it immediately before proposing a command.
-pub(super) fn in_time() -> Result<(), Status> {
+pub(super) fn check_deadline() -> Result<(), Status> {
     // The task-local is unset for the leader's own proposals.
     match DEADLINE.try_with(|deadline| *deadline).ok().flatten() {
         Some(deadline) if Instant::now() >= deadline => {
@@ -45,19 +45,19 @@ pub(super) fn in_time() -> Result<(), Status> {
 
 /// Wraps a service with authentication and deadlines.
 #[derive(Clone)]
-pub(super) struct Gate<S>(S, Api);
+pub(super) struct RequestMiddleware<S>(S, Api);
 
-impl<S> Gate<S> {
+impl<S> RequestMiddleware<S> {
     pub(super) const fn new(service: S, api: Api) -> Self {
         Self(service, api)
     }
 }
 
-impl<S: NamedService> NamedService for Gate<S> {
+impl<S: NamedService> NamedService for RequestMiddleware<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, B> Service<http::Request<B>> for Gate<S>
+impl<S, B> Service<http::Request<B>> for RequestMiddleware<S>
 where
     S: Service<http::Request<B>, Response = http::Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -78,20 +78,22 @@ where
         if let Some(peer) = request.extensions().get::<Peer>().filter(|_| caller.role().is_some()) {
             peer.mark_authenticated();
         }
-        let given = request.headers().get(TIMEOUT).and_then(|value| parse(value.to_str().ok()?));
+        let given = request.headers().get(TIMEOUT_HEADER).and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
         let deadline = given.and_then(|timeout| Instant::now().checked_add(timeout));
         let credential = caller.credential();
         let api = self.1.clone();
         let answer = caller.scope(DEADLINE.scope(deadline, self.0.call(request)));
         Box::pin(async move {
-            match tokio::time::timeout(LONGEST, answer).await {
-                Ok(answer) => answer.map(said_precisely).map(|answer| match credential {
-                    Some(credential) => answer.map(|answer| watched(answer, api, credential)),
+            match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
+                Ok(answer) => answer.map(remap_decode_error).map(|answer| match credential {
+                    Some(credential) => answer.map(|answer| end_on_expiry(answer, api, credential)),
                     None => answer,
                 }),
                 Err(_) => {
-                    let what =
-                        format!("the request timed out after {} s; it may still have taken effect", LONGEST.as_secs());
+                    let what = format!(
+                        "the request timed out after {} s; it may still have taken effect",
+                        REQUEST_TIMEOUT.as_secs()
+                    );
                     Ok(status::status(Reason::UnknownOutcome, what).into_http())
                 }
             }
@@ -100,7 +102,7 @@ where
 }
 
 /// Reports an undecodable or oversized request as invalid. tonic reports these as `Internal` and `OutOfRange`.
-fn said_precisely(answer: http::Response<Body>) -> http::Response<Body> {
+fn remap_decode_error(answer: http::Response<Body>) -> http::Response<Body> {
     // Only a response without a body has its status in the headers.
     let Some(status) = Status::from_header_map(answer.headers()) else { return answer };
     let unreadable = match status.code() {
@@ -116,7 +118,7 @@ fn said_precisely(answer: http::Response<Body>) -> http::Response<Body> {
 }
 
 /// Parses a `grpc-timeout` value: at most eight digits and a unit.
-fn parse(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 {
         return None;
@@ -138,22 +140,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unit_is_read_and_nonsense_is_none() {
-        assert_eq!(parse("1500m"), Some(Duration::from_millis(1_500)));
-        assert_eq!(parse("2H"), Some(Duration::from_secs(7_200)));
-        assert_eq!(parse("99999999M").map(|long| long.as_secs()), Some(99_999_999 * 60));
+    fn grpc_timeout_parses_every_unit_and_rejects_garbage() {
+        assert_eq!(parse_grpc_timeout("1500m"), Some(Duration::from_millis(1_500)));
+        assert_eq!(parse_grpc_timeout("2H"), Some(Duration::from_secs(7_200)));
+        assert_eq!(parse_grpc_timeout("99999999M").map(|long| long.as_secs()), Some(99_999_999 * 60));
         for bad in ["", "S", "1", "-1S", "999999999S", "1x", "é"] {
-            assert_eq!(parse(bad), None, "{bad}");
+            assert_eq!(parse_grpc_timeout(bad), None, "{bad}");
         }
     }
 
     #[tokio::test]
     async fn only_a_passed_deadline_refuses() {
-        assert!(in_time().is_ok(), "nobody waits, so nobody is late");
-        DEADLINE.scope(None, async { assert!(in_time().is_ok()) }).await;
+        assert!(check_deadline().is_ok(), "nobody waits, so nobody is late");
+        DEADLINE.scope(None, async { assert!(check_deadline().is_ok()) }).await;
         let later = Instant::now() + Duration::from_secs(60);
-        DEADLINE.scope(Some(later), async { assert!(in_time().is_ok()) }).await;
-        let refused = DEADLINE.scope(Some(Instant::now()), async { in_time() }).await.unwrap_err();
+        DEADLINE.scope(Some(later), async { assert!(check_deadline().is_ok()) }).await;
+        let refused = DEADLINE.scope(Some(Instant::now()), async { check_deadline() }).await.unwrap_err();
         assert_eq!(status::reason(&refused), Some(Reason::DeadlinePassed));
         assert_eq!(refused.code(), tonic::Code::DeadlineExceeded);
     }

@@ -10,14 +10,14 @@ use std::{
 };
 
 /// The number of failures at which delays begin, so that a typo costs nothing.
-const FREE: u32 = 4;
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_BY_ADDRESS: Duration = Duration::from_secs(60);
-const LONGEST_BY_NAME: Duration = Duration::from_secs(4);
+const FREE_ATTEMPTS: u32 = 4;
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY_BY_ADDRESS: Duration = Duration::from_secs(60);
+const MAX_DELAY_BY_NAME: Duration = Duration::from_secs(4);
 /// A failure count is reset after this long without a failure.
-const FORGOTTEN: Duration = Duration::from_secs(15 * 60);
+const RESET_AFTER: Duration = Duration::from_secs(15 * 60);
 /// The maximum number of tracked names and addresses. The entry with the oldest last failure is evicted.
-const MOST: usize = 4_096;
+const MAX_TRACKED: usize = 4_096;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Source {
@@ -26,45 +26,45 @@ enum Source {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Wrong {
-    times: u32,
+struct Failures {
+    count: u32,
     last: Instant,
 }
 
 /// Recent login failures, by name and by address.
 #[derive(Debug, Default)]
-pub(super) struct Guesses(HashMap<Source, Wrong>);
+pub(super) struct LoginThrottle(HashMap<Source, Failures>);
 
-impl Guesses {
+impl LoginThrottle {
     /// Returns how long this login must still wait; zero if it may be tried now.
-    pub(super) fn wait(&self, name: &str, address: Option<IpAddr>, now: Instant) -> Duration {
+    pub(super) fn remaining_delay(&self, name: &str, address: Option<IpAddr>, now: Instant) -> Duration {
         sources(name, address)
             .into_iter()
-            .map(|(source, longest)| self.left(&source, longest, now))
+            .map(|(source, longest)| self.remaining_for(&source, longest, now))
             .max()
             .unwrap_or_default()
     }
 
-    fn left(&self, source: &Source, longest: Duration, now: Instant) -> Duration {
+    fn remaining_for(&self, source: &Source, longest: Duration, now: Instant) -> Duration {
         let Some(wrong) = self.0.get(source) else { return Duration::ZERO };
-        let Some(paid) = wrong.times.checked_sub(FREE) else { return Duration::ZERO };
-        let pause = FIRST_PAUSE.saturating_mul(1 << paid.min(16)).min(longest);
+        let Some(paid) = wrong.count.checked_sub(FREE_ATTEMPTS) else { return Duration::ZERO };
+        let pause = INITIAL_DELAY.saturating_mul(1 << paid.min(16)).min(longest);
         pause.saturating_sub(now.saturating_duration_since(wrong.last))
     }
 
-    pub(super) fn wrong(&mut self, name: &str, address: Option<IpAddr>, now: Instant) {
-        self.0.retain(|_, wrong| now.saturating_duration_since(wrong.last) < FORGOTTEN);
+    pub(super) fn record_failure(&mut self, name: &str, address: Option<IpAddr>, now: Instant) {
+        self.0.retain(|_, wrong| now.saturating_duration_since(wrong.last) < RESET_AFTER);
         for (source, _) in sources(name, address) {
-            if self.0.len() >= MOST && !self.0.contains_key(&source) {
+            if self.0.len() >= MAX_TRACKED && !self.0.contains_key(&source) {
                 let quietest = self.0.iter().min_by_key(|(_, wrong)| wrong.last).map(|(source, _)| source.clone());
                 quietest.map(|source| self.0.remove(&source));
             }
-            let wrong = self.0.entry(source).or_insert(Wrong { times: 0, last: now });
-            *wrong = Wrong { times: wrong.times.saturating_add(1), last: now };
+            let wrong = self.0.entry(source).or_insert(Failures { count: 0, last: now });
+            *wrong = Failures { count: wrong.count.saturating_add(1), last: now };
         }
     }
 
-    pub(super) fn right(&mut self, name: &str, address: Option<IpAddr>) {
+    pub(super) fn record_success(&mut self, name: &str, address: Option<IpAddr>) {
         for (source, _) in sources(name, address) {
             self.0.remove(&source);
         }
@@ -73,7 +73,7 @@ impl Guesses {
 
 fn sources(name: &str, address: Option<IpAddr>) -> [(Source, Duration); 2] {
     let name = name.chars().take(64).collect();
-    [(Source::Address(address), LONGEST_BY_ADDRESS), (Source::Name(name), LONGEST_BY_NAME)]
+    [(Source::Address(address), MAX_DELAY_BY_ADDRESS), (Source::Name(name), MAX_DELAY_BY_NAME)]
 }
 
 #[cfg(test)]
@@ -83,29 +83,36 @@ mod tests {
     const HERE: Option<IpAddr> = Some(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
 
     #[test]
-    fn who_guesses_waits_longer_each_time_and_who_mistypes_does_not() {
-        let (mut guesses, mut now) = (Guesses::default(), Instant::now());
+    fn delay_grows_with_repeated_failures_but_not_for_a_typo() {
+        let (mut throttle, mut now) = (LoginThrottle::default(), Instant::now());
         let mut waits = Vec::new();
         for _ in 0..12 {
-            waits.push(guesses.wait("alice", HERE, now).as_secs());
-            guesses.wrong("alice", HERE, now);
+            waits.push(throttle.remaining_delay("alice", HERE, now).as_secs());
+            throttle.record_failure("alice", HERE, now);
         }
         assert_eq!(waits, [0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
         now += Duration::from_secs(59);
-        assert_eq!(guesses.wait("alice", HERE, now), Duration::from_secs(1));
-        assert_eq!(guesses.wait("bob", HERE, now), Duration::from_secs(1), "it is the address that waits");
-        assert_eq!(guesses.wait("alice", None, now), Duration::ZERO, "the person is not shut out elsewhere");
-        guesses.right("alice", HERE);
-        assert_eq!(guesses.wait("alice", HERE, now), Duration::ZERO);
+        assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::from_secs(1));
+        assert_eq!(throttle.remaining_delay("bob", HERE, now), Duration::from_secs(1), "it is the address that waits");
+        assert_eq!(
+            throttle.remaining_delay("alice", None, now),
+            Duration::ZERO,
+            "the person is not shut out elsewhere"
+        );
+        throttle.record_success("alice", HERE);
+        assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::ZERO);
     }
 
     #[test]
     fn made_up_names_do_not_fill_the_memory() {
-        let (mut guesses, now) = (Guesses::default(), Instant::now());
-        for n in 0..MOST as u64 + 100 {
-            guesses.wrong(&format!("user{n}"), HERE, now + Duration::from_millis(n));
+        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        for n in 0..MAX_TRACKED as u64 + 100 {
+            throttle.record_failure(&format!("user{n}"), HERE, now + Duration::from_millis(n));
         }
-        assert!(guesses.0.len() <= MOST);
-        assert!(!guesses.wait("alice", HERE, now + Duration::from_secs(5)).is_zero(), "the address is still known");
+        assert!(throttle.0.len() <= MAX_TRACKED);
+        assert!(
+            !throttle.remaining_delay("alice", HERE, now + Duration::from_secs(5)).is_zero(),
+            "the address is still known"
+        );
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 const MAX_EVENTS_PER_REPLY: usize = 4_096;
 const DEFAULT_EVENTS: usize = 256;
 /// The maximum length of an object reference in bytes: a kind and the longest name, plus a margin.
-const MAX_WORDS: usize = 256;
+const MAX_OBJECT_BYTES: usize = 256;
 
 #[tonic::async_trait]
 impl Insight for Api {
@@ -48,7 +48,7 @@ impl Insight for Api {
                 let wanted = |event: &&Event| {
                     event.severity >= least
                         && event.at_wall_ms >= request.since_ms
-                        && (request.object.is_empty() || event.told_of(&request.object).is_some())
+                        && (request.object.is_empty() || event.for_object(&request.object).is_some())
                 };
                 let mut newest = state.events_after(Revision(request.after_revision)).rev().filter(wanted);
                 let events: Vec<_> =
@@ -62,8 +62,11 @@ impl Insight for Api {
 
     async fn why(&self, request: Request<WhyRequest>) -> Result<Response<WhyReply>, Status> {
         let request = request.into_inner();
-        if request.object.len() > MAX_WORDS {
-            return Err(status::status(Reason::Invalid, format!("an object name must be at most {MAX_WORDS} bytes")));
+        if request.object.len() > MAX_OBJECT_BYTES {
+            return Err(status::status(
+                Reason::Invalid,
+                format!("an object name must be at most {MAX_OBJECT_BYTES} bytes"),
+            ));
         }
         let now = self.log_time();
         let (_, mut explanations) = self
@@ -82,7 +85,7 @@ impl Insight for Api {
             })
             .await?;
         if explanations.is_empty() {
-            let shown: String = request.object.chars().filter(|c| !c.is_control()).take(MAX_WORDS).collect();
+            let shown: String = request.object.chars().filter(|c| !c.is_control()).take(MAX_OBJECT_BYTES).collect();
             return Err(status::status(
                 Reason::NotFound,
                 format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
@@ -118,7 +121,7 @@ impl Insight for Api {
         });
         let body = Body::ChangeSettings(proto::ChangeSettings { entries: entries.collect() });
         self.propose_once(request.request, body).await?;
-        Ok(Response::new(self.look(settings_of)))
+        Ok(Response::new(self.read_local(settings_of)))
     }
 }
 
@@ -174,7 +177,7 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
         limit: limit as u64,
         object: String::new(),
     };
-    let usage = state.usage();
+    let usage = state.row_counts();
     let mut limits = vec![
         whole("domains", usage.domains, max::MAX_DOMAINS),
         whole("pools", usage.pools, max::MAX_POOLS),
@@ -184,7 +187,7 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
         whole("sdc", usage.sdcs, max::MAX_SDCS),
         whole("mdm and mgmt", usage.nodes, max::MAX_NODES),
         whole("volumes", usage.volumes, max::MAX_VOLUMES),
-        whole("snapshots that are being taken", state.all_cuts().len(), max::MAX_CUTS),
+        whole("snapshots that are being taken", state.all_barriers().len(), max::MAX_BARRIERS),
         whole("policies", state.all_policies().len(), max::MAX_POLICIES),
         whole("sessions", usage.sessions, max::MAX_SESSIONS),
         whole("tokens recorded", usage.tokens, max::MAX_TOKENS),
@@ -207,7 +210,7 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
     limits.push(fullest("mappings of one volume", max::MAX_MAPPINGS_PER_VOLUME as u64, mapped));
     let mut snapshots = std::collections::BTreeMap::new();
     for snapshot in state.all_snapshots() {
-        *snapshots.entry(snapshot.of.unwrap_or_default()).or_insert(0_u64) += 1;
+        *snapshots.entry(snapshot.snapshot_of.unwrap_or_default()).or_insert(0_u64) += 1;
     }
     let snapshots = snapshots.into_iter().max_by_key(|(_, n)| *n);
     let snapshots = snapshots.and_then(|(id, n)| Some((format!("volume {}", state.volume(id)?.name), n)));

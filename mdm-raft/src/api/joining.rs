@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use pflex_common::{
-    certificate::{Member, Part, fingerprint},
+    certificate::{ProcessIdentity, ProcessRole, fingerprint},
     clock::wall_ms,
     net::Peer,
 };
@@ -20,15 +20,15 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Api,
-    access::{Caller, Who},
+    access::{Caller, CallerIdentity},
     error,
-    users::{is_past, left_by_both_clocks, made},
+    users::{created_id, is_past, remaining_ms_by_both_clocks},
 };
 use crate::{
-    authority::{CERTIFICATE_LIFE, PublicKey, Signer, verify_ignoring_time},
+    authority::{CERTIFICATE_VALIDITY, PublicKey, Signer, verify_ignoring_time},
     command::{Answer, Body, proto},
     state::{
-        JoinFlaw, Joiner, State,
+        JoinApplicant, JoinRejection, State,
         model::{JoinTokenId, TokenHash},
     },
 };
@@ -41,9 +41,9 @@ impl Joining for Api {
     ) -> Result<Response<pb::CreateJoinTokenReply>, Status> {
         let request = request.into_inner();
         if request.kind() == ComponentKind::Mgmt {
-            self.read(false, servers_know_consoles).await?.1?;
+            self.read(false, check_console_support).await?.1?;
         }
-        let secret = bearer::with_lifetime(self.repeatable(request.request, "join token")?, request.valid_ms);
+        let secret = bearer::with_lifetime(self.derive_secret(request.request, "join token")?, request.valid_ms);
         // Both enums use the same numbers; the state machine rejects a kind that cannot join.
         let body = Body::CreateJoinToken(proto::CreateJoinToken {
             part: request.kind,
@@ -53,18 +53,18 @@ impl Joining for Api {
             hash: bearer::hash(&secret).to_vec(),
             valid_ms: request.valid_ms,
         });
-        let id = made(self.propose_once(request.request, body).await?)?;
+        let id = created_id(self.propose_once(request.request, body).await?)?;
         // Pin a CA in the chain that the MDMs present, which may be older than the signing CA.
         let shown = self.group().tls().issuer_fingerprints();
-        let authority = self.look(|state| {
-            let mut known = state.authorities().filter_map(|authority| fingerprint(&authority.certificate));
+        let ca_fingerprint = self.read_local(|state| {
+            let mut known = state.trusted_cas().filter_map(|ca_fingerprint| fingerprint(&ca_fingerprint.certificate));
             known
                 .find(|known| shown.contains(known))
-                .or_else(|| fingerprint(&state.authorities().next_back()?.certificate))
+                .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
         });
-        let authority = authority.ok_or_else(error::odd_answer)?;
-        let token = JoinToken { secret: Bearer::new(id, secret), authority }.to_string();
-        Ok(Response::new(pb::CreateJoinTokenReply { token, id, mdm: self.addresses_of_members() }))
+        let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
+        let token = JoinToken { secret: Bearer::new(id, secret), ca_fingerprint }.to_string();
+        Ok(Response::new(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() }))
     }
 
     async fn list_tokens(
@@ -79,9 +79,9 @@ impl Joining for Api {
                 name: token.name.clone(),
                 domain: token.domain.clone(),
                 fault_set: token.fault_set.clone(),
-                valid_ms: left_by_both_clocks(token.until, now, state.join_token_wall_expiry(token, None)),
-                created_at_ms: token.made_at_ms,
-                used_by: token.used.as_ref().map_or_else(String::new, |used| state.part_word(token.part, used.id)),
+                valid_ms: remaining_ms_by_both_clocks(token.until, now, state.join_token_wall_expiry(token, None)),
+                created_at_ms: token.created_at_ms,
+                used_by: token.used.as_ref().map_or_else(String::new, |used| state.part_label(token.part, used.id)),
             });
             rows.collect()
         };
@@ -102,28 +102,28 @@ impl Joining for Api {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let request = request.into_inner();
         // Only a caught-up leader is sure to know every join token.
-        self.leading_and_caught_up()?;
-        let from = Caller::of_request().from;
-        let refused = |what: String| self.refuse(&from, status::status(Reason::NotAllowed, what));
+        self.require_caught_up_leader()?;
+        let from = Caller::current().address;
+        let refused = |what: String| self.audit_denial(&from, status::status(Reason::NotAllowed, what));
         let invalid = |what: &str| status::status(Reason::Invalid, what);
-        let part = part(request.kind())
+        let role = part(request.kind())
             .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
-        let key =
-            PublicKey::of(&request.public_key).ok_or_else(|| invalid("the public key is not a valid P-256 key"))?;
+        let key = PublicKey::from_bytes(&request.public_key)
+            .ok_or_else(|| invalid("the public key is not a valid P-256 key"))?;
         let secret: Bearer =
             request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
-        let joiner = Joiner { token, part, public_key: &request.public_key };
+        let joiner = JoinApplicant { token, part: role, public_key: &request.public_key };
         let now = self.log_time();
         let check = |state: &State| {
-            let expiry = state.join_token_wall_expiry(state.lets_join(joiner, now)?, secret.lifetime_ms());
-            if is_past(expiry) { Err(JoinFlaw::Expired) } else { Ok(()) }
+            let expiry = state.join_token_wall_expiry(state.check_join_token(joiner, now)?, secret.lifetime_ms());
+            if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(()) }
         };
-        self.look(check).map_err(|flaw| match flaw {
+        self.read_local(check).map_err(|flaw| match flaw {
             // These messages already include the remedy.
-            JoinFlaw::Unknown | JoinFlaw::Expired => refused(flaw.to_string()),
-            JoinFlaw::Used { .. } | JoinFlaw::OtherPart { .. } => {
-                refused(format!("{flaw}; create a new one with `pflex cluster join-token create --role {part}`"))
+            JoinRejection::Unknown | JoinRejection::Expired => refused(flaw.to_string()),
+            JoinRejection::Used { .. } | JoinRejection::WrongComponentType { .. } => {
+                refused(format!("{flaw}; create a new one with `pflex cluster join-token create --role {role}`"))
             }
         })?;
         // Load the CA first: nothing may fail once the token is consumed.
@@ -131,10 +131,10 @@ impl Joining for Api {
         let mut join = proto::Join {
             token: secret.id(),
             hash: secret.hash().to_vec(),
-            part: kind(part).into(),
+            part: kind(role).into(),
             name: request.name,
             public_key: request.public_key,
-            mdm: (part == Part::Mdm).then(|| proto::MdmStore { id: self.free_mdm(), store: request.store }),
+            mdm: (role == ProcessRole::Mdm).then(|| proto::MdmStore { id: self.unused_mdm_id(), store: request.store }),
             from: from.clone(),
         };
         let answer = loop {
@@ -142,29 +142,31 @@ impl Joining for Api {
                 Ok((_, answer)) => break answer,
                 Err(refusal) => match &mut join.mdm {
                     // A concurrently joining MDM took this id. Each round admits one MDM, so the loop terminates.
-                    Some(mdm) if status::reason(&refusal) == Some(Reason::StaleEpoch) && mdm.id != self.free_mdm() => {
-                        mdm.id = self.free_mdm();
+                    Some(mdm)
+                        if status::reason(&refusal) == Some(Reason::StaleEpoch) && mdm.id != self.unused_mdm_id() =>
+                    {
+                        mdm.id = self.unused_mdm_id();
                     }
                     _ => return Err(refusal),
                 },
             }
         };
-        let Answer::Created(joined) = answer else { return Err(error::odd_answer()) };
-        let member = Member { cluster: self.cluster(), part, id: joined.id };
+        let Answer::Created(joined) = answer else { return Err(error::unexpected_result()) };
+        let member = ProcessIdentity { cluster: self.cluster(), role, id: joined.id };
         let (name, waits_for_approval) =
-            self.look(|state| (state.part_name(part, joined.id), state.awaits_approval(&member)));
+            self.read_local(|state| (state.part_name(role, joined.id), state.awaits_approval(&member)));
         let gone = || {
             status::status(
                 Reason::NotFound,
-                format!("{part} #{} was removed from the cluster after it joined", joined.id),
+                format!("{role} #{} was removed from the cluster after it joined", joined.id),
             )
         };
         Ok(Response::new(pb::JoinReply {
-            certificates: Some(self.certificates(&signer, &key, member, request.hosts, address)?),
+            certificates: Some(self.issue_certificates(&signer, &key, member, request.hosts, address)?),
             cluster_id: self.cluster().as_bytes().to_vec(),
             id: joined.id,
             name: name.ok_or_else(gone)?,
-            mdm: self.addresses_of_members(),
+            mdm: self.member_addresses(),
             waits_for_approval,
         }))
     }
@@ -172,23 +174,23 @@ impl Joining for Api {
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::Certificates>, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let member = request.extensions().get::<Peer>().and_then(Peer::member).copied();
-        self.leading_and_caught_up()?;
+        self.require_caught_up_leader()?;
         let unnamed = || {
             let what = "certificate renewal requires a certificate issued by the cluster CA";
-            self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what))
+            self.audit_denial(&Caller::current().address, status::status(Reason::NotAllowed, what))
         };
         let member = member.ok_or_else(unnamed)?;
-        if self.look(|state| state.part_name(member.part, member.id)).is_none() {
+        if self.read_local(|state| state.part_name(member.role, member.id)).is_none() {
             let what = format!(
                 "cannot renew the certificate of {} #{}: it was removed from the cluster",
-                member.part, member.id
+                member.role, member.id
             );
-            return Err(self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what)));
+            return Err(self.audit_denial(&Caller::current().address, status::status(Reason::NotAllowed, what)));
         }
         let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
         let request = request.into_inner();
-        let key = PublicKey::of(&request.public_key).ok_or_else(invalid)?;
-        self.certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
+        let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
+        self.issue_certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
     }
 
     async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Result<Response<pb::Certificates>, Status> {
@@ -198,26 +200,26 @@ impl Joining for Api {
         self.read(false, |_| ()).await?;
         let refused = |why: String| {
             let what = format!("the certificate cannot be reissued: {why}");
-            self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what))
+            self.audit_denial(&Caller::current().address, status::status(Reason::NotAllowed, what))
         };
         let certify = "get a new one with `pflex cluster certify`";
-        let verified = verify_ignoring_time(&certificate, &self.trusted()).and_then(|leaf| {
+        let verified = verify_ignoring_time(&certificate, &self.trusted_cas()).and_then(|leaf| {
             let member = leaf.member.filter(|member| member.cluster == self.cluster())?;
-            Some((member, PublicKey::of(&leaf.public_key)?, leaf.public_key))
+            Some((member, PublicKey::from_bytes(&leaf.public_key)?, leaf.public_key))
         });
         let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
         let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
         // S19: a server that the backup lacks needs a valid certificate to send its catalog.
         let name =
-            |state: &State| state.part_name(member.part, member.id).or_else(|| state.name_of_newer_server(&member));
-        let Some(name) = self.look(name) else {
-            return Err(refused(removed(&member)));
+            |state: &State| state.part_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
+        let Some(name) = self.read_local(name) else {
+            return Err(refused(removed_message(&member)));
         };
-        if self.look(|state| state.is_replaced_key(member, &raw_key)) {
+        if self.read_local(|state| state.is_replaced_key(member, &raw_key)) {
             return Err(refused(format!("{name} has joined with another key since; if this is {name}, {certify}")));
         }
-        let certificates = self.certificates(&self.signer()?, &key, member, hosts, address)?;
-        tracing::info!(from = Caller::of_request().from, "reissued the certificate of {} {name}", member.part);
+        let certificates = self.issue_certificates(&self.signer()?, &key, member, hosts, address)?;
+        tracing::info!(from = Caller::current().address, "reissued the certificate of {} {name}", member.role);
         Ok(Response::new(certificates))
     }
 
@@ -226,11 +228,11 @@ impl Joining for Api {
         request: Request<pb::AuthoritiesRequest>,
     ) -> Result<Response<pb::AuthoritiesReply>, Status> {
         let list = |state: &State| {
-            let signs = state.signs().map(|(newest, _)| newest.generation);
-            let rows = state.authorities().map(|authority| pb::AuthorityRow {
+            let signs = state.signing_ca().map(|(newest, _)| newest.generation);
+            let rows = state.trusted_cas().map(|authority| pb::AuthorityRow {
                 generation: authority.generation.0,
                 certificate: authority.certificate.clone(),
-                created_at_ms: authority.made_at_ms,
+                created_at_ms: authority.created_at_ms,
                 signs: signs == Some(authority.generation),
             });
             rows.collect()
@@ -252,78 +254,78 @@ impl Joining for Api {
         &self,
         request: Request<pb::RotateAuthorityRequest>,
     ) -> Result<Response<pb::RotateAuthorityReply>, Status> {
-        let newest = self.look(|state| state.authorities().next_back().map_or(0, |newest| newest.generation.0));
+        let newest = self.read_local(|state| state.trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
         // After a restore there is none that could vouch for it.
         let signer = match self.signer() {
             Ok(signer) => signer.successor(self.cluster(), generation),
-            Err(_) => Signer::found(self.cluster(), generation),
+            Err(_) => Signer::self_signed(self.cluster(), generation),
         };
-        let signer = signer.map_err(|error| failed(&error))?;
-        let (certificate, between) = (signer.certificate().to_owned(), signer.between().to_owned());
+        let signer = signer.map_err(|error| signing_error(&error))?;
+        let (certificate, between) = (signer.certificate().to_owned(), signer.cross_certificate().to_owned());
         let body = Body::MakeAuthority(proto::MakeAuthority { certificate, key: signer.key(), generation, between });
         self.propose_once(request.into_inner().request, body).await?;
         Ok(Response::new(pb::RotateAuthorityReply { generation }))
     }
 
     async fn encrypt(&self, request: Request<pb::EncryptRequest>) -> Result<Response<pb::EncryptReply>, Status> {
-        self.encrypts(request).await.map(Response::new)
+        self.request_migration(request).await.map(Response::new)
     }
 
     async fn follow(&self, request: Request<pb::FollowRequest>) -> Result<Response<pb::FollowReply>, Status> {
-        self.follows(request).map(Response::new)
+        self.poll_migration(request).map(Response::new)
     }
 }
 
 impl Api {
     /// Refuses a process that registers under a different identity than the one in its certificate.
-    pub(super) fn registers_as_itself(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
-        let caller = Caller::of_request();
-        let Who::Process { member, name: own, .. } = &caller.who else { return Ok(()) };
-        let is_itself = self.look(|state| match (part(kind), kind) {
-            (Some(Part::Mdm), _) => member.part == Part::Mdm && name == format!("mdm{}", member.id),
-            (Some(Part::Sds), _) => {
+    pub(super) fn check_registration_identity(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
+        let caller = Caller::current();
+        let CallerIdentity::Process { member, name: own, .. } = &caller.identity else { return Ok(()) };
+        let is_itself = self.read_local(|state| match (part(kind), kind) {
+            (Some(ProcessRole::Mdm), _) => member.role == ProcessRole::Mdm && name == format!("mdm{}", member.id),
+            (Some(ProcessRole::Sds), _) => {
                 let id = state.sds_registering_as(name).map(|sds| u64::from(sds.id.get()));
-                member.part == Part::Sds && id.is_none_or(|id| id == member.id)
+                member.role == ProcessRole::Sds && id.is_none_or(|id| id == member.id)
             }
-            (Some(Part::Sdc), _) => {
+            (Some(ProcessRole::Sdc), _) => {
                 let id = state.sdc_registering_as(name).map(|sdc| u64::from(sdc.id.get()));
-                member.part == Part::Sdc && id.is_none_or(|id| id == member.id)
+                member.role == ProcessRole::Sdc && id.is_none_or(|id| id == member.id)
             }
-            (Some(Part::Mgmt), _) if member.part == Part::Mgmt => {
-                state.part_name(Part::Mgmt, member.id).as_deref() == Some(name)
+            (Some(ProcessRole::Mgmt), _) if member.role == ProcessRole::Mgmt => {
+                state.part_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
             }
             // A console may use the certificate of the MDM on its host.
-            (Some(Part::Mgmt) | None, _) => member.part == Part::Mdm,
+            (Some(ProcessRole::Mgmt) | None, _) => member.role == ProcessRole::Mdm,
         });
         if is_itself {
             return Ok(());
         }
         let what = format!("{own} cannot register as {name}: its certificate does not allow that");
-        Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+        Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
     }
 
     /// Refuses a process that acts for a different component than the one in its certificate.
-    pub(super) fn speaks_for_itself(&self, part: Part, id: u32) -> Result<(), Status> {
-        let caller = Caller::of_request();
-        match &caller.who {
-            Who::Process { member, name, .. } if (member.part, member.id) != (part, u64::from(id)) => {
+    pub(super) fn check_caller_identity(&self, part: ProcessRole, id: u32) -> Result<(), Status> {
+        let caller = Caller::current();
+        match &caller.identity {
+            CallerIdentity::Process { member, name, .. } if (member.role, member.id) != (part, u64::from(id)) => {
                 let what = format!("{name} cannot act for {part} #{id}: its certificate does not allow that");
-                Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
         }
     }
 
     /// Refuses an MDM that is not a Raft member, such as a removed one, if it tries to add any MDM but itself.
-    pub(super) fn adds_itself(&self, id: u64) -> Result<(), Status> {
-        let caller = Caller::of_request();
-        match &caller.who {
-            Who::Process { member, name, .. }
+    pub(super) fn check_may_add_member(&self, id: u64) -> Result<(), Status> {
+        let caller = Caller::current();
+        match &caller.identity {
+            CallerIdentity::Process { member, name, .. }
                 if member.id != id && !self.group().status().members.contains_key(&MdmId(member.id)) =>
             {
                 let what = format!("{name} is not a member of the cluster and may add only itself");
-                Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
         }
@@ -331,54 +333,54 @@ impl Api {
 
     pub(crate) fn signer(&self) -> Result<Signer, Status> {
         let signs = |state: &State| {
-            let (newest, key) = state.signs()?;
+            let (newest, key) = state.signing_ca()?;
             let older =
-                state.authorities().rev().skip(1).flat_map(|one| [one.certificate.as_str(), one.between.as_str()]);
+                state.trusted_cas().rev().skip(1).flat_map(|one| [one.certificate.as_str(), one.cross_signed.as_str()]);
             Some((newest.clone(), key.key.clone(), older.collect::<String>()))
         };
-        let Some((newest, key, older)) = self.look(signs) else {
+        let Some((newest, key, older)) = self.read_local(signs) else {
             let what = "the cluster has no CA key to sign certificates with (backups do not include it); create a CA \
                  with `pflex cluster authority rotate`";
             return Err(status::status(Reason::Precondition, what));
         };
-        let certificates = [newest.certificate.as_str(), newest.between.as_str(), older.as_str()];
-        Signer::of(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| failed(&error))
+        let certificates = [newest.certificate.as_str(), newest.cross_signed.as_str(), older.as_str()];
+        Signer::load(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| signing_error(&error))
     }
 
     /// Issues a certificate for the requested `hosts`, the member's registered hosts and the caller's `address`.
-    pub(super) fn certificates(
+    pub(super) fn issue_certificates(
         &self,
         signer: &Signer,
         key: &PublicKey,
-        member: Member,
+        member: ProcessIdentity,
         mut hosts: Vec<String>,
         address: Option<IpAddr>,
     ) -> Result<pb::Certificates, Status> {
-        hosts.extend(self.look(|state| state.registered_hosts(member)));
-        if member.part == Part::Mgmt {
+        hosts.extend(self.read_local(|state| state.registered_hosts(member)));
+        if member.role == ProcessRole::Mgmt {
             // Where a console listens by default, and where a reverse proxy reaches it.
             hosts.extend(["localhost", "127.0.0.1"].map(str::to_owned));
         }
         hosts.extend(address.map(|address| address.to_string()));
-        let chain = signer.sign(key, member, &hosts, now()).map_err(|error| failed(&error))?;
-        let valid_ms = u64::try_from(CERTIFICATE_LIFE.whole_milliseconds()).unwrap_or_default();
-        Ok(pb::Certificates { chain, authorities: self.trusted(), valid_ms })
+        let chain = signer.sign(key, member, &hosts, now()).map_err(|error| signing_error(&error))?;
+        let valid_ms = u64::try_from(CERTIFICATE_VALIDITY.whole_milliseconds()).unwrap_or_default();
+        Ok(pb::Certificates { chain, authorities: self.trusted_cas(), valid_ms })
     }
 
     /// Returns the concatenated certificates of all trusted CAs.
-    pub(crate) fn trusted(&self) -> String {
-        self.look(|state| state.authorities().map(|one| one.certificate.as_str()).collect())
+    pub(crate) fn trusted_cas(&self) -> String {
+        self.read_local(|state| state.trusted_cas().map(|one| one.certificate.as_str()).collect())
     }
 
     /// Returns an id that no MDM has ever had (S18).
-    fn free_mdm(&self) -> u64 {
-        let recorded = self.look(|state| state.mdm_stores().keys().next_back().copied());
+    fn unused_mdm_id(&self) -> u64 {
+        let recorded = self.read_local(|state| state.mdm_stores().keys().next_back().copied());
         let member = self.group().status().members.keys().next_back().copied();
         recorded.max(member).map_or(0, |id| id.get()) + 1
     }
 
     /// Returns the API addresses of all MDMs, this one first.
-    fn addresses_of_members(&self) -> Vec<String> {
+    fn member_addresses(&self) -> Vec<String> {
         let group = self.group().status();
         let mut members: Vec<_> = group.members.iter().collect();
         members.sort_by_key(|(id, _)| (**id != group.id, **id));
@@ -388,8 +390,8 @@ impl Api {
 
 /// Fails if a server runs an older build, which cannot read the role in a console's certificate and would accept the
 /// console as a server. That role came in the same release as layers.
-fn servers_know_consoles(state: &State) -> Result<(), Status> {
-    let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.follows_layers));
+fn check_console_support(state: &State) -> Result<(), Status> {
+    let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.supports_layers));
     older.map_or(Ok(()), |sds| {
         let what = format!(
             "server {} runs an older release that does not support console certificates; upgrade it first",
@@ -400,10 +402,10 @@ fn servers_know_consoles(state: &State) -> Result<(), Status> {
 }
 
 /// Explains why a removed component's certificate is refused, and the remedy.
-pub(super) fn removed(member: &Member) -> String {
+pub(super) fn removed_message(member: &ProcessIdentity) -> String {
     format!(
         "{} #{} was removed from the cluster; to bring it back, join with a token from `pflex cluster join-token create`",
-        member.part, member.id
+        member.role, member.id
     )
 }
 
@@ -413,25 +415,25 @@ fn now() -> OffsetDateTime {
 }
 
 /// Converts a signing error. The message contains no key material.
-fn failed(error: &rcgen::Error) -> Status {
+fn signing_error(error: &rcgen::Error) -> Status {
     status::status(Reason::Internal, format!("the cluster CA cannot sign the certificate: {error}"))
 }
 
-pub(super) const fn part(kind: ComponentKind) -> Option<Part> {
+pub(super) const fn part(kind: ComponentKind) -> Option<ProcessRole> {
     match kind {
-        ComponentKind::Mdm => Some(Part::Mdm),
-        ComponentKind::Sds => Some(Part::Sds),
-        ComponentKind::Sdc => Some(Part::Sdc),
-        ComponentKind::Mgmt => Some(Part::Mgmt),
+        ComponentKind::Mdm => Some(ProcessRole::Mdm),
+        ComponentKind::Sds => Some(ProcessRole::Sds),
+        ComponentKind::Sdc => Some(ProcessRole::Sdc),
+        ComponentKind::Mgmt => Some(ProcessRole::Mgmt),
         ComponentKind::Unspecified => None,
     }
 }
 
-pub(super) const fn kind(part: Part) -> ComponentKind {
+pub(super) const fn kind(part: ProcessRole) -> ComponentKind {
     match part {
-        Part::Mdm => ComponentKind::Mdm,
-        Part::Sds => ComponentKind::Sds,
-        Part::Sdc => ComponentKind::Sdc,
-        Part::Mgmt => ComponentKind::Mgmt,
+        ProcessRole::Mdm => ComponentKind::Mdm,
+        ProcessRole::Sds => ComponentKind::Sds,
+        ProcessRole::Sdc => ComponentKind::Sdc,
+        ProcessRole::Mgmt => ComponentKind::Mgmt,
     }
 }

@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use pflex_common::{
-    certificate::Part,
-    net::{Endpoint, Expected},
+    certificate::ProcessRole,
+    net::{Endpoint, ExpectedPeer},
     registration::quoted,
     telemetry::logs,
 };
@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Api,
-    access::{Caller, Who},
+    access::{Caller, CallerIdentity},
     error,
     joining::part,
 };
@@ -49,9 +49,9 @@ const SEPARATOR: char = '\t';
 impl Process for Api {
     async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
         let LogFilterRequest { filter, requested_by } = request.into_inner();
-        let caller = Caller::of_request();
+        let caller = Caller::current();
         // An authenticated user must not act under another name.
-        let is_forwarded = !requested_by.is_empty() && !matches!(caller.who, Who::Known(_));
+        let is_forwarded = !requested_by.is_empty() && !matches!(caller.identity, CallerIdentity::Bearer(_));
         logs::answer(self.log_reporter(), filter, if is_forwarded { requested_by } else { name_of(&caller) })
             .await
             .map(Response::new)
@@ -72,13 +72,13 @@ impl LogFilters for Api {
 
     async fn report(&self, request: Request<ReportLogFilterRequest>) -> Result<Response<ReportLogFilterReply>, Status> {
         let request = request.into_inner();
-        self.leading()?;
-        self.registers_as_itself(request.kind(), &request.name)?;
-        let object = self.look(|state| match part(request.kind())? {
-            Part::Mdm => Some(format!("mdm {}", shortened(&request.name))),
-            Part::Sds => Some(format!("sds {}", state.sds_registering_as(&request.name)?.name)),
-            Part::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
-            Part::Mgmt => None,
+        self.require_leader()?;
+        self.check_registration_identity(request.kind(), &request.name)?;
+        let object = self.read_local(|state| match part(request.kind())? {
+            ProcessRole::Mdm => Some(format!("mdm {}", shortened(&request.name))),
+            ProcessRole::Sds => Some(format!("sds {}", state.sds_registering_as(&request.name)?.name)),
+            ProcessRole::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
+            ProcessRole::Mgmt => None,
         });
         let who = object.ok_or_else(|| error::not_found("process", &quoted(&request.name)))?;
         let what =
@@ -108,8 +108,8 @@ impl Api {
         if endpoint.is_local() && !is_local(&self.addresses().api) {
             return unreachable(format!("it listens on {endpoint}; run the command on its host"));
         }
-        let request = LogFilterRequest { filter, requested_by: name_of(&Caller::of_request()) };
-        let mut client = ProcessClient::new(endpoint.channel_to(Expected::exactly(part, id), self.group().tls()));
+        let request = LogFilterRequest { filter, requested_by: name_of(&Caller::current()) };
+        let mut client = ProcessClient::new(endpoint.channel_to(ExpectedPeer::exactly(part, id), self.group().tls()));
         match tokio::time::timeout(FORWARD_TIMEOUT, client.log_filter(request)).await {
             Ok(Ok(reply)) => {
                 Ok(ProcessLogFilterReply { filter: reply.into_inner().filter, unreachable: String::new() })
@@ -123,21 +123,21 @@ impl Api {
     }
 
     /// Returns a process's id and the address at which it serves [`Process`].
-    fn log_filter_address(&self, part: Part, name: &str) -> Option<(u64, String)> {
+    fn log_filter_address(&self, part: ProcessRole, name: &str) -> Option<(u64, String)> {
         match part {
-            Part::Mdm => {
+            ProcessRole::Mdm => {
                 let member = self.group().status().members.into_iter().find(|(id, _)| name == format!("mdm{id}"));
                 member.map(|(id, node)| (id.get(), node.api_address))
             }
-            Part::Sds => self.look(|state| {
+            ProcessRole::Sds => self.read_local(|state| {
                 let sds = state.all_sds().find(|sds| sds.name == name)?;
                 Some((sds.id.get().into(), sds.registration.as_ref()?.addresses.control.clone()))
             }),
-            Part::Sdc => self.look(|state| {
+            ProcessRole::Sdc => self.read_local(|state| {
                 let sdc = state.all_sdcs().find(|sdc| sdc.name == name)?;
                 Some((sdc.id.get().into(), sdc.registration.as_ref()?.addresses.control.clone()))
             }),
-            Part::Mgmt => None,
+            ProcessRole::Mgmt => None,
         }
     }
 }
@@ -150,10 +150,10 @@ pub(super) fn decode_event(event: pb::Event) -> pb::Event {
 }
 
 fn name_of(caller: &Caller) -> String {
-    match caller.who {
-        Who::Known(_) | Who::Process { .. } => caller.name(String::new()),
-        Who::Host => format!("the cluster's owner from {}", caller.from),
-        Who::Anybody | Who::Stranger => format!("a caller from {}", caller.from),
+    match caller.identity {
+        CallerIdentity::Bearer(_) | CallerIdentity::Process { .. } => caller.name(String::new()),
+        CallerIdentity::Host => format!("the cluster's owner from {}", caller.address),
+        CallerIdentity::OpenAccess | CallerIdentity::Unauthenticated => format!("a caller from {}", caller.address),
     }
 }
 

@@ -72,14 +72,14 @@ use pflex_proto::{
 use tonic::service::{Routes, RoutesBuilder, interceptor::InterceptedService};
 
 use dry_run::DryRuns;
-use gate::Gate;
+use gate::RequestMiddleware;
 
 /// The request size limit of services that take only names, numbers and a few addresses.
-const SMALL_BYTES: usize = 64 << 10;
+const MAX_SMALL_REQUEST_BYTES: usize = 64 << 10;
 /// The request size limit of services that take lists: 16,384 PG proposals with four members each are under 2 MiB.
-const LIST_BYTES: usize = 4 << 20;
+const MAX_LIST_REQUEST_BYTES: usize = 4 << 20;
 /// The size limit of a device's usage report: about 40 bytes for each of half a million volumes.
-const CENSUS_BYTES: usize = 32 << 20;
+const MAX_USAGE_REPORT_BYTES: usize = 32 << 20;
 
 /// Hashes a password outside any request: the first password of a new cluster.
 pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Status> {
@@ -92,9 +92,9 @@ pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Sta
 ///
 /// If a method is missing from the authorization table in `pflex_proto::roles`. Tests catch this before a release.
 pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error> {
-    let unlisted = roles::unlisted();
+    let unlisted = roles::unlisted_methods();
     assert!(unlisted.is_empty(), "`pflex_proto::roles` does not say who may call {unlisted:?}");
-    tokio::spawn(refusals::tell(api.clone(), api.shutdown().clone()));
+    tokio::spawn(refusals::flush_periodically(api.clone(), api.shutdown().clone()));
     tokio::spawn(cuts::run(api.clone()));
     tokio::spawn(schedules::run(api.clone()));
     tokio::spawn(stalls::run(api.clone()));
@@ -110,40 +110,43 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         ($($server:ident: $bytes:ident),*) => {$(
             reporter.set_serving::<$server<Api>>().await;
             let server = $server::new(api.clone()).max_decoding_message_size($bytes);
-            routes.add_service(InterceptedService::new(Gate::new(server, api.clone()), api.guard()));
+            routes.add_service(InterceptedService::new(RequestMiddleware::new(server, api.clone()), api.cluster_guard()));
         )*};
     }
     serve!(
-        SessionsServer: SMALL_BYTES,
-        DiscoveryServer: LIST_BYTES,
-        LivenessServer: LIST_BYTES,
-        CutsServer: CENSUS_BYTES,
-        RelocationServer: SMALL_BYTES,
-        PlacementServer: LIST_BYTES,
-        TokensServer: LIST_BYTES,
-        RefusedTokensServer: LIST_BYTES,
-        AdminServer: SMALL_BYTES,
-        PropertiesServer: SMALL_BYTES,
-        TemporaryMappingsServer: SMALL_BYTES,
-        VolumeKeysServer: SMALL_BYTES,
-        ListsServer: SMALL_BYTES,
-        TopologyServer: SMALL_BYTES,
-        VitalsServer: SMALL_BYTES,
-        InsightServer: SMALL_BYTES,
-        WorkServer: SMALL_BYTES,
-        SnapshotsServer: LIST_BYTES,
-        RecoveryServer: LIST_BYTES,
-        ClusterServer: SMALL_BYTES,
-        UsersServer: SMALL_BYTES,
-        ProcessServer: SMALL_BYTES,
-        LogFiltersServer: SMALL_BYTES,
-        JoiningServer: SMALL_BYTES
+        SessionsServer: MAX_SMALL_REQUEST_BYTES,
+        DiscoveryServer: MAX_LIST_REQUEST_BYTES,
+        LivenessServer: MAX_LIST_REQUEST_BYTES,
+        CutsServer: MAX_USAGE_REPORT_BYTES,
+        RelocationServer: MAX_SMALL_REQUEST_BYTES,
+        PlacementServer: MAX_LIST_REQUEST_BYTES,
+        TokensServer: MAX_LIST_REQUEST_BYTES,
+        RefusedTokensServer: MAX_LIST_REQUEST_BYTES,
+        AdminServer: MAX_SMALL_REQUEST_BYTES,
+        PropertiesServer: MAX_SMALL_REQUEST_BYTES,
+        TemporaryMappingsServer: MAX_SMALL_REQUEST_BYTES,
+        VolumeKeysServer: MAX_SMALL_REQUEST_BYTES,
+        ListsServer: MAX_SMALL_REQUEST_BYTES,
+        TopologyServer: MAX_SMALL_REQUEST_BYTES,
+        VitalsServer: MAX_SMALL_REQUEST_BYTES,
+        InsightServer: MAX_SMALL_REQUEST_BYTES,
+        WorkServer: MAX_SMALL_REQUEST_BYTES,
+        SnapshotsServer: MAX_LIST_REQUEST_BYTES,
+        RecoveryServer: MAX_LIST_REQUEST_BYTES,
+        ClusterServer: MAX_SMALL_REQUEST_BYTES,
+        UsersServer: MAX_SMALL_REQUEST_BYTES,
+        ProcessServer: MAX_SMALL_REQUEST_BYTES,
+        LogFiltersServer: MAX_SMALL_REQUEST_BYTES,
+        JoiningServer: MAX_SMALL_REQUEST_BYTES
     );
     reporter.set_serving::<MapService>().await;
-    routes.add_service(InterceptedService::new(Gate::new(MapService(api.clone()), api.clone()), api.guard()));
+    routes.add_service(InterceptedService::new(
+        RequestMiddleware::new(MapService(api.clone()), api.clone()),
+        api.cluster_guard(),
+    ));
     // These pass the gate too, so that nothing on this port answers in plain text when TLS is required.
-    routes.add_service(Gate::new(health, api.clone()));
-    routes.add_service(Gate::new(reflection, api.clone()));
+    routes.add_service(RequestMiddleware::new(health, api.clone()));
+    routes.add_service(RequestMiddleware::new(reflection, api.clone()));
     let real = routes.routes();
     Ok(real.clone().add_service(DryRuns::new(real)))
 }

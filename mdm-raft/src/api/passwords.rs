@@ -14,34 +14,34 @@ use tonic::Status;
 use crate::state::model::{Setting, Settings};
 
 /// The maximum number of concurrent hashes; each occupies a core.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT: usize = 2;
 /// The maximum number of hashes running or queued. Further requests are refused as overloaded.
-const WAITING: usize = 32;
-const MOST_BYTES: usize = 1_024;
+const MAX_QUEUED: usize = 32;
+const MAX_PASSWORD_BYTES: usize = 1_024;
 
-static PLACES: Semaphore = Semaphore::const_new(WAITING);
-static WORKING: Semaphore = Semaphore::const_new(AT_ONCE);
+static QUEUE_SLOTS: Semaphore = Semaphore::const_new(MAX_QUEUED);
+static WORKER_SLOTS: Semaphore = Semaphore::const_new(MAX_CONCURRENT);
 
 /// A dummy hash, so that a login takes as long for an unknown user as for an existing one.
-static NOBODY: LazyLock<String> = LazyLock::new(|| digest(&rand::random::<[u8; 16]>(), "").unwrap_or_default());
+static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| digest(&rand::random::<[u8; 16]>(), "").unwrap_or_default());
 
 /// Checks the password's length and returns the hash to store. `salt` must be random, and the same on a retry.
 pub(super) async fn hash(password: String, salt: [u8; 16], settings: &Settings) -> Result<String, Status> {
     let least = settings.get(Setting::PasswordLength);
-    if (password.chars().count() as u64) < least || password.len() > MOST_BYTES {
-        let what = format!("a password must have at least {least} characters and at most {MOST_BYTES} bytes");
+    if (password.chars().count() as u64) < least || password.len() > MAX_PASSWORD_BYTES {
+        let what = format!("a password must have at least {least} characters and at most {MAX_PASSWORD_BYTES} bytes");
         return Err(status::status(Reason::Invalid, what));
     }
-    work(move || digest(&salt, &password)).await?.ok_or_else(unusable)
+    run_blocking(move || digest(&salt, &password)).await?.ok_or_else(hashing_failed)
 }
 
 /// Returns whether `password` matches `stored`. With `None` (unknown user) it takes equally long and returns `false`.
 pub(super) async fn verify(password: String, stored: Option<String>) -> Result<bool, Status> {
-    if password.len() > MOST_BYTES {
+    if password.len() > MAX_PASSWORD_BYTES {
         return Ok(false);
     }
-    work(move || {
-        let hash = stored.as_deref().unwrap_or(&NOBODY);
+    run_blocking(move || {
+        let hash = stored.as_deref().unwrap_or(&DUMMY_HASH);
         let right = PasswordHash::new(hash)
             .is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok());
         right && stored.is_some()
@@ -54,20 +54,20 @@ fn digest(salt: &[u8; 16], password: &str) -> Option<String> {
     Some(Argon2::default().hash_password(password.as_bytes(), &salt).ok()?.to_string())
 }
 
-async fn work<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    let Ok(place) = PLACES.try_acquire() else {
+async fn run_blocking<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    let Ok(place) = QUEUE_SLOTS.try_acquire() else {
         return Err(status::overloaded("too many logins are in progress; try again", 1_000));
     };
-    let turn = WORKING.acquire().await.map_err(|_| unusable())?;
+    let turn = WORKER_SLOTS.acquire().await.map_err(|_| hashing_failed())?;
     // The task holds the permits, so that a caller cannot free them early by disconnecting.
     let work = move || {
         let _held = (place, turn);
         task()
     };
-    tokio::task::spawn_blocking(work).await.map_err(|_| unusable())
+    tokio::task::spawn_blocking(work).await.map_err(|_| hashing_failed())
 }
 
-fn unusable() -> Status {
+fn hashing_failed() -> Status {
     status::status(Reason::Internal, "the password cannot be hashed")
 }
 

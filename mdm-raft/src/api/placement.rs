@@ -1,6 +1,6 @@
 //! The `Placement` service: primaries propose new PG configurations (S3).
 
-use pflex_common::certificate::Part;
+use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
     ids::{PgId, PgIndex, PoolId},
     pb::{self, PgProposalResult, ReconfigureReply, ReconfigureRequest, placement_server::Placement},
@@ -14,7 +14,7 @@ use crate::command::{Answer, Body, proto};
 impl Placement for Api {
     async fn reconfigure(&self, request: Request<ReconfigureRequest>) -> Result<Response<ReconfigureReply>, Status> {
         let request = request.into_inner();
-        self.speaks_for_itself(Part::Sds, request.sds_id)?;
+        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
         let proposals = request
             .proposals
             .into_iter()
@@ -46,14 +46,14 @@ impl Placement for Api {
             proposals,
         });
         let (revision, answer) = self.propose(request.request, body).await?;
-        let Answer::Reconfigured(reconfigured) = answer else { return Err(error::odd_answer()) };
+        let Answer::Reconfigured(reconfigured) = answer else { return Err(error::unexpected_result()) };
         let results = reconfigured
             .results
             .into_iter()
             .map(|result| PgProposalResult {
                 accepted: result.accepted,
                 why: result.why,
-                made: result.current.as_ref().filter(|_| result.accepted).and_then(|made| self.still_in_force(made)),
+                made: result.current.as_ref().filter(|_| result.accepted).and_then(|made| self.pg_if_current(made)),
                 current: result.current.as_ref().map(convert::pg_config),
             })
             .collect();
@@ -64,8 +64,8 @@ impl Placement for Api {
 impl Api {
     /// Returns the full PG row for the partial configuration in a command's result, or `None` if a newer epoch has
     /// replaced it.
-    fn still_in_force(&self, made: &proto::PgConfig) -> Option<pb::Pg> {
+    fn pg_if_current(&self, made: &proto::PgConfig) -> Option<pb::Pg> {
         let id = PgId { pool: PoolId(made.pool_id), index: PgIndex(made.index) };
-        self.look(|state| state.pg(id).filter(|pg| pg.config.epoch.get() == made.epoch).map(convert::pg))
+        self.read_local(|state| state.pg(id).filter(|pg| pg.config.epoch.get() == made.epoch).map(convert::pg))
     }
 }

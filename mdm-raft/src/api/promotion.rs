@@ -1,6 +1,6 @@
 //! Decides when a forced promotion is safe (S12): once no token issued before the freeze is usable.
 //!
-//! No token is issued for the pool after the freeze. Every older token is unusable [`TOKENS_END`] of real time later on
+//! No token is issued for the pool after the freeze. Every older token is unusable [`TOKEN_EXPIRY_WAIT`] of real time later on
 //! each SDS, even one without contact to an MDM; the proof is in the SDS's `admission::freshness`. This MDM measures on
 //! its monotonic clock from when it first saw the freeze in its state, so it may wait too long but never too briefly. A
 //! new leader may restart the wait.
@@ -15,7 +15,7 @@ use pflex_proto::ids::{PgId, PgIndex, Revision};
 
 use crate::state::{State, limits::REVOKED_WITHIN_MS, model::Freeze};
 
-const TOKENS_END: Duration = Duration::from_millis(REVOKED_WITHIN_MS);
+const TOKEN_EXPIRY_WAIT: Duration = Duration::from_millis(REVOKED_WITHIN_MS);
 
 /// When this MDM first saw each current PG freeze.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) struct Freezes(Mutex<BTreeMap<(PgId, Revision), Instant>>);
 
 impl Freezes {
     /// Starts the timer of each new freeze, and drops those that have ended.
-    pub(crate) fn see(&self, state: &State) {
+    pub(crate) fn observe(&self, state: &State) {
         let frozen: Vec<(PgId, Revision)> = state
             .all_pools()
             .flat_map(|pool| {
@@ -41,23 +41,23 @@ impl Freezes {
 
     /// Returns why the promotion is safe now, or as the error the time left to wait. `dead` means that all old replicas
     /// are proven dead.
-    pub(crate) fn judge(&self, pg: PgId, freeze: Freeze, dead: bool) -> Result<String, Duration> {
+    pub(crate) fn check_safe(&self, pg: PgId, freeze: Freeze, dead: bool) -> Result<String, Duration> {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = seen.get(&(pg, freeze.at)).map_or(Duration::ZERO, Instant::elapsed);
-        judge(waited, dead)
+        safety_reason(waited, dead)
     }
 }
 
-fn judge(waited: Duration, dead: bool) -> Result<String, Duration> {
+fn safety_reason(waited: Duration, dead: bool) -> Result<String, Duration> {
     if dead {
         return Ok(
             "all previous replicas are proven dead: their devices have registered a newer incarnation".to_owned()
         );
     }
-    match TOKENS_END.checked_sub(waited) {
+    match TOKEN_EXPIRY_WAIT.checked_sub(waited) {
         Some(left) if !left.is_zero() => Err(left),
         Some(_) | None => {
-            Ok(format!("all IO tokens from before the freeze have expired (waited {} s)", TOKENS_END.as_secs()))
+            Ok(format!("all IO tokens from before the freeze have expired (waited {} s)", TOKEN_EXPIRY_WAIT.as_secs()))
         }
     }
 }
@@ -67,10 +67,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_proof_or_the_whole_time_is_enough() {
-        assert!(judge(Duration::ZERO, true).is_ok());
-        assert_eq!(judge(Duration::ZERO, false), Err(TOKENS_END));
-        assert_eq!(judge(Duration::from_secs(60), false), Err(Duration::from_secs(10)), "a token's life is not enough");
-        assert!(judge(TOKENS_END, false).is_ok());
+    fn promotion_needs_proof_of_death_or_the_full_wait() {
+        assert!(safety_reason(Duration::ZERO, true).is_ok());
+        assert_eq!(safety_reason(Duration::ZERO, false), Err(TOKEN_EXPIRY_WAIT));
+        assert_eq!(
+            safety_reason(Duration::from_secs(60), false),
+            Err(Duration::from_secs(10)),
+            "a token's life is not enough"
+        );
+        assert!(safety_reason(TOKEN_EXPIRY_WAIT, false).is_ok());
     }
 }

@@ -20,22 +20,22 @@ fn is_local(address: &str) -> bool {
 
 /// The connection of a registering SDS, and the cluster's MDM addresses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Caller<'a> {
+pub(super) struct RegistrationOrigin<'a> {
     /// The remote and the local address of the connection.
-    pub(super) ends: Option<(SocketAddr, SocketAddr)>,
+    pub(super) endpoints: Option<(SocketAddr, SocketAddr)>,
     /// The client APIs of the MDMs.
     pub(super) mdms: &'a [String],
 }
 
-impl Caller<'_> {
+impl RegistrationOrigin<'_> {
     /// Returns why an SDS that advertises the address `data` is refused, or `None` if the address appears reachable.
-    pub(super) fn refuses(self, name: &str, data: &str) -> Option<String> {
+    pub(super) fn rejection_reason(self, name: &str, data: &str) -> Option<String> {
         if !is_local(data) {
             return None;
         }
-        let why = if let Some(from) = self.other_host() {
+        let why = if let Some(from) = self.remote_ip() {
             format!("it registers from another host, {from}")
-        } else if self.mdms_are_apart() {
+        } else if self.mdms_span_hosts() {
             format!("the MDMs are on several hosts: {}", self.mdms.join(", "))
         } else {
             return None;
@@ -47,13 +47,13 @@ impl Caller<'_> {
     }
 
     /// Returns the caller's IP address if it is on another host: neither loopback nor equal to the local address.
-    fn other_host(self) -> Option<IpAddr> {
-        let (theirs, ours) = self.ends?;
+    fn remote_ip(self) -> Option<IpAddr> {
+        let (theirs, ours) = self.endpoints?;
         let (theirs, ours) = (theirs.ip().to_canonical(), ours.ip().to_canonical());
         (theirs != ours && !theirs.is_loopback()).then_some(theirs)
     }
 
-    fn mdms_are_apart(self) -> bool {
+    fn mdms_span_hosts(self) -> bool {
         let hosts = self.mdms.iter().filter(|api| !is_local(api)).filter_map(|api| api.rsplit_once(':'));
         hosts.map(|(host, _)| host).collect::<BTreeSet<_>>().len() > 1
     }
@@ -65,10 +65,10 @@ mod tests {
 
     #[test]
     fn a_server_on_loopback_is_refused_where_others_must_reach_it_and_only_there() {
-        let refused = |ends: Option<(&str, &str)>, mdms: &[&str], data: &str| {
-            let ends = ends.map(|(theirs, ours)| (theirs.parse().unwrap(), ours.parse().unwrap()));
+        let refused = |endpoints: Option<(&str, &str)>, mdms: &[&str], data: &str| {
+            let endpoints = endpoints.map(|(theirs, ours)| (theirs.parse().unwrap(), ours.parse().unwrap()));
             let mdms: Vec<String> = mdms.iter().map(|api| (*api).to_owned()).collect();
-            Caller { ends, mdms: &mdms }.refuses("s1", data)
+            RegistrationOrigin { endpoints, mdms: &mdms }.rejection_reason("s1", data)
         };
         let (loopback, here) = (Some(("127.0.0.1:5", "127.0.0.1:8001")), Some(("10.0.0.1:5", "10.0.0.1:8001")));
         let other = Some(("10.0.0.2:5", "10.0.0.1:8001"));

@@ -1,7 +1,7 @@
 //! The `Recovery` service: SDS reports after a restore (S19), forced promotion (S12), and devices that their server
 //! refuses to open. The wait before a promotion is in `forced_promotion`.
 
-use pflex_common::certificate::Part;
+use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
     ids::{DeviceId, PgId, PgIndex, SdsId},
     pb::{
@@ -26,7 +26,7 @@ impl Recovery for Api {
         request: Request<ReportGroupsRequest>,
     ) -> Result<Response<ReportGroupsReply>, Status> {
         let request = request.into_inner();
-        self.registers_as_itself(ComponentKind::Sds, &request.sds)?;
+        self.check_registration_identity(ComponentKind::Sds, &request.sds)?;
         let body = Body::ReportGroups(proto::ReportGroups {
             sds: request.sds,
             process_id: request.process_id,
@@ -51,7 +51,7 @@ impl Recovery for Api {
         request: Request<ReportCatalogRequest>,
     ) -> Result<Response<ReportCatalogReply>, Status> {
         let ReportCatalogRequest { sds, process_id, part } = request.into_inner();
-        self.registers_as_itself(ComponentKind::Sds, &sds)?;
+        self.check_registration_identity(ComponentKind::Sds, &sds)?;
         let known = |state: &State| {
             let cluster = state.cluster().filter(|cluster| cluster.catalogs.is_some());
             cluster.map_or((0, 0), |cluster| (cluster.generation.get(), cluster.revision_of_backup.get()))
@@ -70,8 +70,8 @@ impl Recovery for Api {
         let FreezePgRequest { request, pool, index, device_id } = request.into_inner();
         let body = Body::FreezePg(proto::FreezePg { pool: pool.clone(), index, device_id });
         self.propose_once(request, body).await?;
-        let frozen = self.look(|state| {
-            let pg = group(state, &pool, index)?;
+        let frozen = self.read_local(|state| {
+            let pg = find_pg(state, &pool, index)?;
             let lost = pg.config.in_sync.iter().map(|member| {
                 let sds = state.sds(member.sds).map_or_else(|| member.sds.to_string(), |sds| sds.name.clone());
                 format!("device {} of sds {sds}", member.device)
@@ -84,20 +84,20 @@ impl Recovery for Api {
             })
         });
         // Start the timer here, when the freeze is certain to be in effect.
-        self.look(|state| self.freezes().see(state));
-        frozen.map(Response::new).ok_or_else(error::odd_answer)
+        self.read_local(|state| self.freezes().observe(state));
+        frozen.map(Response::new).ok_or_else(error::unexpected_result)
     }
 
     async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Result<Response<PromotePgReply>, Status> {
         let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
-        self.leading()?;
+        self.require_leader()?;
         // Linearizable: a newly elected leader may not have applied the freeze yet.
         let (_, judged) = self
             .read(false, |state| {
-                self.freezes().see(state);
-                let pg = group(state, &pool, index)?;
+                self.freezes().observe(state);
+                let pg = find_pg(state, &pool, index)?;
                 let freeze = state.freeze_of(pg.id)?;
-                Some((freeze, self.freezes().judge(pg.id, freeze, state.old_copies_are_dead(pg))))
+                Some((freeze, self.freezes().check_safe(pg.id, freeze, state.old_replicas_are_dead(pg))))
             })
             .await?;
         let Some((freeze, judged)) = judged else {
@@ -108,7 +108,7 @@ impl Recovery for Api {
         let why_safe = match judged {
             Ok(why_safe) => why_safe,
             Err(left) => {
-                let pg = self.look(|state| group(state, &pool, index).map(convert::pg));
+                let pg = self.read_local(|state| find_pg(state, &pool, index).map(convert::pg));
                 let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
                 return Ok(Response::new(PromotePgReply { pg, wait_ms }));
             }
@@ -125,14 +125,14 @@ impl Recovery for Api {
             why_safe,
         });
         self.propose_once(request, body).await?;
-        let pg = self.group_message(&pool, index)?.into_inner();
+        let pg = self.pg_message(&pool, index)?.into_inner();
         Ok(Response::new(PromotePgReply { pg: Some(pg), wait_ms: 0 }))
     }
 
     async fn unfreeze_pg(&self, request: Request<UnfreezePgRequest>) -> Result<Response<PgMessage>, Status> {
         let UnfreezePgRequest { request, pool, index } = request.into_inner();
         self.propose_once(request, Body::UnfreezePg(proto::UnfreezePg { pool: pool.clone(), index })).await?;
-        self.group_message(&pool, index)
+        self.pg_message(&pool, index)
     }
 
     async fn refuse_device(
@@ -141,7 +141,7 @@ impl Recovery for Api {
     ) -> Result<Response<RefuseDeviceReply>, Status> {
         let RefuseDeviceRequest { request, sds_id, process_id, device_uuid: uuid, path, why, asks, incomplete, closed } =
             request.into_inner();
-        self.speaks_for_itself(Part::Sds, sds_id)?;
+        self.check_caller_identity(ProcessRole::Sds, sds_id)?;
         // The SDS repeats this call every few seconds while the problem lasts, so propose only if something changed.
         let (_, known) = self
             .read(false, |state| {
@@ -149,8 +149,8 @@ impl Recovery for Api {
                     return Err(status::status(Reason::NotFound, format!("{path} is not a device of this server")));
                 };
                 let noted = device.refused.as_ref().filter(|refused| refused.why == why && !device.alive);
-                let answer = state.judge_refused(device, asks);
-                Ok(noted.and_then(|noted| (!answer.empty || noted.emptied).then_some(answer)))
+                let answer = state.answer_for_refused_device(device, asks);
+                Ok(noted.and_then(|noted| (!answer.empty || noted.reinit_allowed).then_some(answer)))
             })
             .await?;
         let answer = match known? {
@@ -159,7 +159,7 @@ impl Recovery for Api {
                 let refuse = proto::RefuseDevice { sds_id, process_id, uuid, path, why, asks, incomplete, closed };
                 match self.propose(request, Body::RefuseDevice(refuse)).await? {
                     (_, Answer::DeviceRefused(answer)) => answer,
-                    _ => return Err(error::odd_answer()),
+                    _ => return Err(error::unexpected_result()),
                 }
             }
         };
@@ -169,7 +169,7 @@ impl Recovery for Api {
 
     async fn reset_device(&self, request: Request<ResetDeviceRequest>) -> Result<Response<ResetDeviceReply>, Status> {
         let ResetDeviceRequest { request, device_id, dry_run, as_it_is } = request.into_inner();
-        let (_, found) = self.read(false, |state| what_a_reset_costs(state, DeviceId(device_id))).await?;
+        let (_, found) = self.read(false, |state| reset_impact(state, DeviceId(device_id))).await?;
         if !dry_run {
             self.propose_once(request, Body::ResetDevice(proto::ResetDevice { device_id, as_it_is })).await?;
         }
@@ -177,14 +177,14 @@ impl Recovery for Api {
     }
 }
 
-fn what_a_reset_costs(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status> {
+fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status> {
     let refuse = |reason, what: &str| Err(status::status(reason, format!("device {id}: {what}")));
     let Some(device) = state.device(id) else { return refuse(Reason::NotFound, "no such device") };
-    let refused = match device.may_be_reset() {
+    let refused = match device.check_resettable() {
         Ok(refused) => refused,
         Err(what) => return refuse(Reason::Precondition, what),
     };
-    let needed = state.needed_on(id);
+    let needed = state.pgs_depending_on(id);
     let is_hit = |volume: &&crate::state::model::Volume| needed.iter().any(|pg| pg.pool == volume.pool);
     Ok(ResetDeviceReply {
         sds: state.sds(device.sds).map(|sds| sds.name.clone()).unwrap_or_default(),
@@ -196,13 +196,13 @@ fn what_a_reset_costs(state: &State, id: DeviceId) -> Result<ResetDeviceReply, S
 }
 
 impl Api {
-    fn group_message(&self, pool: &str, index: u32) -> Result<Response<PgMessage>, Status> {
-        let pg = self.look(|state| group(state, pool, index).map(convert::pg));
-        pg.map(Response::new).ok_or_else(error::odd_answer)
+    fn pg_message(&self, pool: &str, index: u32) -> Result<Response<PgMessage>, Status> {
+        let pg = self.read_local(|state| find_pg(state, pool, index).map(convert::pg));
+        pg.map(Response::new).ok_or_else(error::unexpected_result)
     }
 }
 
-fn group<'a>(state: &'a State, pool: &str, index: u32) -> Option<&'a Pg> {
+fn find_pg<'a>(state: &'a State, pool: &str, index: u32) -> Option<&'a Pg> {
     state.pg(PgId { pool: state.pool_by_name(pool)?.id, index: PgIndex(index) })
 }
 

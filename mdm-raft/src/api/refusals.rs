@@ -16,26 +16,26 @@ use crate::{
 };
 
 /// The interval between audit events about refused requests.
-const EVERY: Duration = Duration::from_secs(5);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// A caller's name and a reason are each truncated to this many bytes.
-const MOST_BYTES: usize = 256;
+const MAX_TEXT_BYTES: usize = 256;
 const OTHERS: &str = "others";
 
 /// Counts of refused requests by caller and reason since the last flush.
 #[derive(Debug, Default)]
-pub(super) struct Refusals(Mutex<BTreeMap<(String, String), u64>>);
+pub(super) struct DeniedRequests(Mutex<BTreeMap<(String, String), u64>>);
 
-impl Refusals {
-    pub(super) fn note(&self, who: &str, why: &str) {
+impl DeniedRequests {
+    pub(super) fn record(&self, who: &str, why: &str) {
         let mut refused = self.lock();
-        let mut key = (cut(who), cut(why));
+        let mut key = (truncate(who), truncate(why));
         if refused.len() >= MAX_REFUSED_CALLERS - 1 && !refused.contains_key(&key) {
             key = (OTHERS.to_owned(), "too many distinct callers to list separately".to_owned());
         }
         *refused.entry(key).or_default() += 1;
     }
 
-    fn take(&self) -> Vec<proto::RefusedCaller> {
+    fn drain(&self) -> Vec<proto::RefusedCaller> {
         let taken = std::mem::take(&mut *self.lock());
         taken.into_iter().map(|((who, what), times)| proto::RefusedCaller { who, what, times }).collect()
     }
@@ -45,8 +45,8 @@ impl Refusals {
     }
 }
 
-fn cut(text: &str) -> String {
-    let mut end = text.len().min(MOST_BYTES);
+fn truncate(text: &str) -> String {
+    let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
@@ -55,13 +55,13 @@ fn cut(text: &str) -> String {
 
 /// Periodically records refused requests in the audit log until `shutdown`. A follower, which refuses few requests,
 /// writes them only to its process log.
-pub(super) async fn tell(api: Api, shutdown: Shutdown) {
-    while tokio::time::timeout(EVERY, shutdown.cancelled()).await.is_err() {
-        let callers = api.refusals().take();
+pub(super) async fn flush_periodically(api: Api, shutdown: Shutdown) {
+    while tokio::time::timeout(FLUSH_INTERVAL, shutdown.cancelled()).await.is_err() {
+        let callers = api.denied_requests().drain();
         for caller in &callers {
             tracing::warn!(who = %caller.who, times = caller.times, "request denied: {}", caller.what);
         }
-        if callers.is_empty() || api.leading().is_err() {
+        if callers.is_empty() || api.require_leader().is_err() {
             continue;
         }
         if let Err(error) = api.propose(None, Body::NoteRefusals(proto::NoteRefusals { callers })).await {
@@ -76,15 +76,15 @@ mod tests {
 
     #[test]
     fn a_flood_of_made_up_callers_is_counted_and_not_kept() {
-        let refusals = Refusals::default();
+        let refusals = DeniedRequests::default();
         for n in 0..10_000 {
-            refusals.note(&format!("caller {n}"), "not known");
+            refusals.record(&format!("caller {n}"), "not known");
         }
-        let taken = refusals.take();
+        let taken = refusals.drain();
         assert_eq!(taken.len(), MAX_REFUSED_CALLERS);
         assert_eq!(taken.iter().map(|caller| caller.times).sum::<u64>(), 10_000);
-        assert!(refusals.take().is_empty());
-        refusals.note(&"é".repeat(1_000), "x");
-        assert!(refusals.take()[0].who.len() <= MOST_BYTES);
+        assert!(refusals.drain().is_empty());
+        refusals.record(&"é".repeat(1_000), "x");
+        assert!(refusals.drain()[0].who.len() <= MAX_TEXT_BYTES);
     }
 }

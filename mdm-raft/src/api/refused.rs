@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use pflex_common::certificate::Part;
+use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
     pb::{
         BadTokens, BadTokensRow, ListBadTokensReply, ListBadTokensRequest, NoteBadTokensReply, NoteBadTokensRequest,
@@ -15,14 +15,14 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use crate::{
     command::{Body, proto},
-    state::model::{self, BadSource, Flaws},
+    state::model::{self, RejectionCounts, RejectionSource},
 };
 
 #[tonic::async_trait]
 impl RefusedTokens for Api {
     async fn note(&self, request: Request<NoteBadTokensRequest>) -> Result<Response<NoteBadTokensReply>, Status> {
         let request = request.into_inner();
-        self.speaks_for_itself(Part::Sds, request.sds_id)?;
+        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
         let sources = request.sources.iter().map(logged).collect::<Result<_, _>>()?;
         let note = proto::NoteBadTokens { sds_id: request.sds_id, sources };
         self.propose(request.request, Body::NoteBadTokens(note)).await?;
@@ -60,9 +60,9 @@ fn logged(source: &BadTokens) -> Result<proto::BadTokens, Status> {
     })
 }
 
-fn row(row: &model::BadTokens) -> BadTokensRow {
-    let Flaws { forged, expired, revoked, replayed, foreign, unknown_key } = row.refused;
-    let address = if row.source == BadSource::OTHERS { String::new() } else { row.source.address.to_string() };
+fn row(row: &model::RejectedTokens) -> BadTokensRow {
+    let RejectionCounts { forged, expired, revoked, replayed, foreign, unknown_key } = row.refused;
+    let address = if row.source == RejectionSource::OTHERS { String::new() } else { row.source.address.to_string() };
     let sdc_id = row.source.sdc.get();
     BadTokensRow {
         refused: Some(BadTokens { sdc_id, address, forged, expired, revoked, replayed, foreign, unknown_key }),

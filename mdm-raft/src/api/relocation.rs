@@ -21,14 +21,14 @@ impl Relocation for Api {
         request: Request<pb::MoveVolumeRequest>,
     ) -> Result<Response<pb::MoveVolumeReply>, Status> {
         let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
-        let copied = self.look(|state| {
+        let copied = self.read_local(|state| {
             let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
-            trees.map(|tree| (tree, copied_bytes(&self.servers().progress_of(state, tree)))).collect()
+            trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
         });
         self.check_fit(Operation::Move { volume: &volume, pool: &pool, copied: &copied }).await?;
         match self.propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool })).await? {
             (_, Answer::Created(tree)) => Ok(Response::new(pb::MoveVolumeReply { to_tree_id: tree.id })),
-            _ => Err(error::odd_answer()),
+            _ => Err(error::unexpected_result()),
         }
     }
 
@@ -44,21 +44,21 @@ impl Relocation for Api {
 
     async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
         // Only the leader receives the servers' progress reports.
-        self.leading()?;
+        self.require_leader()?;
         let name = request.into_inner().volume;
-        let (_, shown) = self.read(false, |state| self.shown_move(state, &name)).await?;
+        let (_, shown) = self.read(false, |state| self.move_reply(state, &name)).await?;
         let missing = || status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
         shown.map(Response::new).ok_or_else(missing)
     }
 }
 
 impl Api {
-    fn shown_move(&self, state: &State, name: &str) -> Option<pb::ShowMoveReply> {
+    fn move_reply(&self, state: &State, name: &str) -> Option<pb::ShowMoveReply> {
         let volume =
             reference::id_of(name).map_or_else(|| state.volume_by_name(name), |id| state.volume(VolumeId(id)))?;
         let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
         let moving = state.move_of(volume).map(|moving| {
-            let reports = self.servers().progress_of(state, moving.to_tree);
+            let reports = self.server_streams().move_progress(state, moving.to_tree);
             let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
             let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
             pb::TreeMoveStatus {

@@ -12,7 +12,7 @@ use crate::{
 #[tonic::async_trait]
 impl Sessions for Api {
     async fn open_client(&self, request: Request<OpenClientRequest>) -> Result<Response<OpenClientReply>, Status> {
-        let caller = Caller::of_request();
+        let caller = Caller::current();
         let user_id = caller.user().map_or(0, |user| user.0);
         let name = caller.name(request.into_inner().name);
         let body = Body::OpenClientSession(proto::OpenClientSession { name, user_id });
@@ -20,7 +20,7 @@ impl Sessions for Api {
             (_, Answer::SessionOpened(opened)) => {
                 Ok(Response::new(OpenClientReply { client_id: opened.client_id, idle_timeout_ms: SESSION_IDLE_MS }))
             }
-            _ => Err(error::odd_answer()),
+            _ => Err(error::unexpected_result()),
         }
     }
 }

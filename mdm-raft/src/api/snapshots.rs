@@ -21,14 +21,14 @@ use crate::{
     },
     state::{
         State,
-        model::{CutId, Volume},
+        model::{BarrierId, Volume},
     },
 };
 
 /// How long one call waits for a barrier. Below the client's timeout per attempt; a retry continues the wait.
-const WAIT: Duration = Duration::from_secs(1);
+const BARRIER_WAIT: Duration = Duration::from_secs(1);
 /// The maximum number of snapshots per reply, far below the 4 MiB limit of gRPC clients.
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -39,7 +39,7 @@ impl Snapshots for Api {
             request.into_inner();
         let targets = targets.into_iter().map(|pb::SnapshotTarget { volume, name }| CutTarget { volume, name });
         let options = CutOptions { writable, protect_for_ms, plain_names, ..CutOptions::default() };
-        let snapshots = self.run_cut(request, CutPurpose::Snapshots, targets.collect(), options).await?;
+        let snapshots = self.run_barrier(request, CutPurpose::Snapshots, targets.collect(), options).await?;
         let group_id = snapshots.iter().map(|snapshot| snapshot.taken_by).max().unwrap_or(0);
         Ok(Response::new(pb::CreateSnapshotsReply { snapshots, group_id }))
     }
@@ -54,7 +54,9 @@ impl Snapshots for Api {
     async fn delete(&self, request: Request<pb::DeleteSnapshotsRequest>) -> Reply<pb::DeleteSnapshotsReply> {
         let pb::DeleteSnapshotsRequest { request, snapshots, group_id } = request.into_inner();
         let body = Body::DeleteSnapshots(proto::DeleteSnapshots { snapshots, cut_id: group_id });
-        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else { return Err(error::odd_answer()) };
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+            return Err(error::unexpected_result());
+        };
         Ok(Response::new(pb::DeleteSnapshotsReply { deleted: done.id }))
     }
 
@@ -72,15 +74,15 @@ impl Snapshots for Api {
     async fn clone_volume(&self, request: Request<pb::CloneVolumeRequest>) -> Reply<pb::Volume> {
         let pb::CloneVolumeRequest { request, source, name } = request.into_inner();
         let targets = vec![CutTarget { volume: source, name }];
-        let mut made = self.run_cut(request, CutPurpose::Clones, targets, CutOptions::default()).await?;
-        made.pop().map(Response::new).ok_or_else(error::odd_answer)
+        let mut made = self.run_barrier(request, CutPurpose::Clones, targets, CutOptions::default()).await?;
+        made.pop().map(Response::new).ok_or_else(error::unexpected_result)
     }
 
     async fn restore(&self, request: Request<pb::RestoreVolumeRequest>) -> Reply<pb::RestoreVolumeReply> {
         let pb::RestoreVolumeRequest { request, snapshot, volume, safety_name, while_mapped } = request.into_inner();
         let targets = vec![CutTarget { volume, name: safety_name }];
         let options = CutOptions { snapshot, while_mapped, ..CutOptions::default() };
-        let mut volumes = self.run_cut(request, CutPurpose::Restore, targets, options).await?.into_iter();
+        let mut volumes = self.run_barrier(request, CutPurpose::Restore, targets, options).await?.into_iter();
         Ok(Response::new(pb::RestoreVolumeReply { safety_snapshot: volumes.next(), volume: volumes.next() }))
     }
 
@@ -93,13 +95,13 @@ impl Snapshots for Api {
         let pb::ShrinkVolumeRequest { request, volume, size_bytes, discard_data } = request.into_inner();
         let targets = vec![CutTarget { volume, name: String::new() }];
         let options = CutOptions { size_bytes, discard_data, ..CutOptions::default() };
-        let mut shrunk = self.run_cut(request, CutPurpose::Shrink, targets, options).await?;
-        shrunk.pop().map(Response::new).ok_or_else(error::odd_answer)
+        let mut shrunk = self.run_barrier(request, CutPurpose::Shrink, targets, options).await?;
+        shrunk.pop().map(Response::new).ok_or_else(error::unexpected_result)
     }
 
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
         // Only the leader receives the servers' usage reports.
-        self.leading()?;
+        self.require_leader()?;
         let (name, facts) = (request.into_inner().volume, self.device_facts());
         let usage = |state: &State| {
             let usage = state.volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &facts);
@@ -150,24 +152,26 @@ impl Snapshots for Api {
 
 impl Api {
     /// Starts a snapshot barrier, or on a retry finds the one already started, and returns the resulting volumes.
-    async fn run_cut(
+    async fn run_barrier(
         &self,
         request: Option<RequestId>,
         purpose: CutPurpose,
         targets: Vec<CutTarget>,
         options: CutOptions,
     ) -> Result<Vec<pb::Volume>, Status> {
-        let deadline = Instant::now() + WAIT;
+        let deadline = Instant::now() + BARRIER_WAIT;
         let body = Body::BeginCut(proto::BeginCut { purpose: purpose.into(), targets, options: Some(options) });
         let answer = match self.propose_once(request, body).await? {
-            (_, Answer::Created(cut)) => self.end_of_cut(CutId(cut.id), request.unwrap_or_default(), deadline).await?,
+            (_, Answer::Created(barrier)) => {
+                self.wait_for_barrier(BarrierId(barrier.id), request.unwrap_or_default(), deadline).await?
+            }
             (_, answer) => Some(answer),
         };
         match answer {
             Some(Answer::CutEnded(ended)) => {
-                Ok(ended.volume_ids.into_iter().map(|id| self.volume_now(id, String::new())).collect())
+                Ok(ended.volume_ids.into_iter().map(|id| self.current_volume(id, String::new())).collect())
             }
-            Some(Answer::Error(refusal)) => Err(error::from_refusal(&refusal)),
+            Some(Answer::Error(refusal)) => Err(error::from_rejection(&refusal)),
             Some(_) | None => Err(status::status(
                 Reason::OutcomeForgotten,
                 "the operation has finished, but its result is no longer stored",
@@ -176,16 +180,21 @@ impl Api {
     }
 
     /// Waits until `deadline` for the barrier to finish, and returns the request's stored outcome.
-    async fn end_of_cut(&self, cut: CutId, request: RequestId, deadline: Instant) -> Result<Option<Answer>, Status> {
+    async fn wait_for_barrier(
+        &self,
+        barrier: BarrierId,
+        request: RequestId,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, Status> {
         let mut applied = self.group().subscribe();
-        while self.look(|state| state.cut(cut).is_some()) {
+        while self.read_local(|state| state.barrier(barrier).is_some()) {
             if matches!(tokio::time::timeout_at(deadline, applied.recv()).await, Err(_) | Ok(Err(RecvError::Closed))) {
                 let what = "the storage servers have not finished yet; send the same request again to wait for them";
                 return Err(status::status(Reason::UnknownOutcome, what));
             }
         }
         let (client, sequence) = (ClientId(request.client_id), ClientSequence(request.sequence));
-        Ok(self.look(|state| state.kept_outcome(client, sequence)?.result.clone()))
+        Ok(self.read_local(|state| state.stored_outcome(client, sequence)?.result.clone()))
     }
 }
 
@@ -196,10 +205,10 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
     };
     let wanted = |snapshot: &&Volume| {
         snapshot.id.get() > request.after_id
-            && (of.is_none() || snapshot.of == of)
-            && (request.group_id == 0 || snapshot.taken == Some(CutId(request.group_id)))
+            && (of.is_none() || snapshot.snapshot_of == of)
+            && (request.group_id == 0 || snapshot.created_by_barrier == Some(BarrierId(request.group_id)))
     };
-    let limit = if request.limit == 0 { PAGE } else { PAGE.min(request.limit as usize) };
+    let limit = if request.limit == 0 { PAGE_SIZE } else { PAGE_SIZE.min(request.limit as usize) };
     let mut found = state.all_snapshots().filter(wanted);
     let rows: Vec<&Volume> = found.by_ref().take(limit).collect();
     Ok(pb::SnapshotsReply {
@@ -215,5 +224,5 @@ fn origin(state: &State, name: &str) -> Option<VolumeId> {
     state
         .volume_by_name(&state.resolve(EntityKind::Volume, name))
         .map(|volume| volume.id)
-        .or_else(|| state.all_snapshots().find(carries)?.of)
+        .or_else(|| state.all_snapshots().find(carries)?.snapshot_of)
 }

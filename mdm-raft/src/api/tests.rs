@@ -1,7 +1,7 @@
 //! Tests of authentication by certificate and token, at the gate and in the services behind it.
 
 use pflex_common::{
-    certificate::{Leaf, Member, Part},
+    certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
     clock::wall_ms,
     net::{Peer, TlsContext},
     shutdown::Shutdown,
@@ -59,8 +59,8 @@ impl Secured {
             store: identity.store,
         };
         group.bootstrap([(identity.node, node)].into()).await.unwrap();
-        group.leader().wait_for(|view| view.leading).await.unwrap();
-        let (signer, shutdown) = (Signer::found(CLUSTER, 1).unwrap(), Shutdown::new());
+        group.leader().wait_for(|view| view.is_leader).await.unwrap();
+        let (signer, shutdown) = (Signer::self_signed(CLUSTER, 1).unwrap(), Shutdown::new());
         let feed = MapFeed::start(group.clone(), shutdown.clone());
         let about = (CLUSTER, Addresses::default());
         let reporter =
@@ -77,16 +77,16 @@ impl Secured {
         let founding = Some(proto::Founding { authority: Some(authority), user, password_hash });
         let cluster_id = CLUSTER.as_bytes().to_vec();
         let bootstrap = proto::BootstrapCluster { cluster_id, secret: vec![7; 32], key_id: 1, founding };
-        secured.does(Body::BootstrapCluster(bootstrap)).await;
+        secured.apply(Body::BootstrapCluster(bootstrap)).await;
         secured
     }
 
-    async fn does(&self, body: Body) {
-        self.did(0, body).await;
+    async fn apply(&self, body: Body) {
+        self.apply_backdated(0, body).await;
     }
 
     /// Applies a command as if the cluster had been off for `ago_ms` since; returns its revision.
-    async fn did(&self, ago_ms: u64, body: Body) -> u64 {
+    async fn apply_backdated(&self, ago_ms: u64, body: Body) -> u64 {
         let outcome = self.api.group().propose(Command::internal(wall_ms() - ago_ms, body)).await.unwrap();
         assert_eq!(outcome.error(), None);
         outcome.revision
@@ -97,7 +97,7 @@ impl Secured {
         let (part, hash) = (proto::Part::Sdc.into(), bearer::hash(&secret).to_vec());
         let create =
             proto::CreateJoinToken { part, hash, name: "sdc1".into(), valid_ms: HOUR_MS, ..Default::default() };
-        let token = Bearer::new(self.did(ago_ms, Body::CreateJoinToken(create)).await, secret).to_string();
+        let token = Bearer::new(self.apply_backdated(ago_ms, Body::CreateJoinToken(create)).await, secret).to_string();
         JoinRequest { token, kind: ComponentKind::Sdc.into(), public_key: public_key.to_vec(), ..Default::default() }
     }
 
@@ -108,15 +108,15 @@ impl Secured {
     }
 
     /// Returns a peer that presents a certificate for this component.
-    fn peer(&self, part: Part, id: u64) -> Peer {
-        let key = PublicKey::of(&public_key()).unwrap();
-        let chain = self.signer.sign(&key, Member { cluster: CLUSTER, part, id }, &[], now()).unwrap();
+    fn peer(&self, role: ProcessRole, id: u64) -> Peer {
+        let key = PublicKey::from_bytes(&public_key()).unwrap();
+        let chain = self.signer.sign(&key, ProcessIdentity { cluster: CLUSTER, role, id }, &[], now()).unwrap();
         let certificate = CertificateDer::from_pem_slice(chain.as_bytes()).unwrap();
-        Peer::new(None, None).certified(Some(&certificate))
+        Peer::new(None, None).with_certificate(Some(&certificate))
     }
 
     /// Runs admission for a request to `path` from a peer with this component's certificate.
-    fn admits(&self, part: Part, id: u64, path: &str) -> Result<Caller, Status> {
+    fn admits(&self, part: ProcessRole, id: u64, path: &str) -> Result<Caller, Status> {
         let mut extensions = Extensions::new();
         extensions.insert(self.peer(part, id));
         self.api.admit(path, &HeaderMap::new(), &extensions)
@@ -125,7 +125,7 @@ impl Secured {
     async fn record_mdm3(&self, removed: bool) {
         let stores = vec![proto::MdmStore { id: 3, store: vec![3; 16] }];
         let removed = if removed { vec![3] } else { Vec::new() };
-        self.does(Body::RecordMdms(proto::RecordMdms { stores, removed, what: "mdm 3 came or went".into() })).await;
+        self.apply(Body::RecordMdms(proto::RecordMdms { stores, removed, what: "mdm 3 came or went".into() })).await;
     }
 }
 
@@ -138,51 +138,51 @@ fn public_key() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_servers_certificate_logs_nobody_in_as_the_owner() {
+async fn a_server_certificate_cannot_create_an_owner_login() {
     let cluster = Secured::start().await;
     let (name, domain) = ("sds1".to_owned(), "default".to_owned());
-    cluster.does(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
+    cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     let code = async |part| {
         let caller = cluster.admits(part, 1, "/pflex.v1.Users/CreateLoginCode")?;
         caller.scope(cluster.api.create_login_code(Request::new(CreateLoginCodeRequest {}))).await
     };
-    let refused = code(Part::Sds).await.unwrap_err();
+    let refused = code(ProcessRole::Sds).await.unwrap_err();
     assert_eq!(status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
     // The holder of an MDM's private key needs no password.
-    code(Part::Mdm).await.unwrap();
+    code(ProcessRole::Mdm).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_mdm_is_a_stranger_until_it_is_added_again() {
+async fn a_removed_mdm_is_unauthenticated_until_it_is_added_again() {
     let cluster = Secured::start().await;
     cluster.record_mdm3(false).await;
-    cluster.admits(Part::Mdm, 3, ADD_NODE).unwrap();
+    cluster.admits(ProcessRole::Mdm, 3, ADD_NODE).unwrap();
     cluster.record_mdm3(true).await;
     for open in [false, true] {
-        cluster.does(Body::CloseAccess(proto::CloseAccess { open })).await;
+        cluster.apply(Body::CloseAccess(proto::CloseAccess { open })).await;
         for path in [ADD_NODE, "/pflex.v1.Joining/Renew", "/pflex.v1.Admin/ListVolumes"] {
-            let refused = cluster.admits(Part::Mdm, 3, path).unwrap_err();
+            let refused = cluster.admits(ProcessRole::Mdm, 3, path).unwrap_err();
             assert_eq!(status::reason(&refused), Some(Reason::NotLoggedIn), "{path}: {refused}");
         }
     }
-    cluster.does(Body::CloseAccess(proto::CloseAccess { open: false })).await;
+    cluster.apply(Body::CloseAccess(proto::CloseAccess { open: false })).await;
     // Another MDM that is not a member cannot re-add the removed one either.
-    let other = cluster.admits(Part::Mdm, 4, ADD_NODE).unwrap();
-    let refused = other.scope(async { cluster.api.adds_itself(3) }).await.unwrap_err();
+    let other = cluster.admits(ProcessRole::Mdm, 4, ADD_NODE).unwrap();
+    let refused = other.scope(async { cluster.api.check_may_add_member(3) }).await.unwrap_err();
     assert_eq!(status::reason(&refused), Some(Reason::NotAllowed));
     cluster.record_mdm3(false).await;
-    cluster.admits(Part::Mdm, 3, ADD_NODE).unwrap();
+    cluster.admits(ProcessRole::Mdm, 3, ADD_NODE).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mdms_that_join_at_the_same_moment_get_a_number_each() {
+async fn concurrently_joining_mdms_get_distinct_ids() {
     let cluster = Secured::start().await;
     let joins = async |secret: [u8; 32]| {
         let hash = bearer::hash(&secret).to_vec();
         let create =
             proto::CreateJoinToken { part: proto::Part::Mdm.into(), hash, valid_ms: 60_000, ..Default::default() };
-        cluster.does(Body::CreateJoinToken(create)).await;
-        let id = cluster.api.look(|state| state.all_join_tokens().next_back().map(|token| token.id.0)).unwrap();
+        cluster.apply(Body::CreateJoinToken(create)).await;
+        let id = cluster.api.read_local(|state| state.all_join_tokens().next_back().map(|token| token.id.0)).unwrap();
         JoinRequest {
             token: Bearer::new(id, secret).to_string(),
             kind: ComponentKind::Mdm.into(),
@@ -201,7 +201,7 @@ async fn mdms_that_join_at_the_same_moment_get_a_number_each() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_without_a_token_are_given_only_while_access_is_open_and_somebody_wishes_it() {
+async fn certificates_without_a_token_need_open_access_and_a_running_migration() {
     let cluster = Secured::start().await;
     let follows = async |name: &str, public_key: Vec<u8>| {
         let (kind, name) = (ComponentKind::Mdm.into(), name.to_owned());
@@ -219,13 +219,16 @@ async fn certificates_without_a_token_are_given_only_while_access_is_open_and_so
             assert!(wishes().await.processes[0].silent, "nobody listens to who may not follow");
         }
     }
-    cluster.does(Body::CloseAccess(proto::CloseAccess { open: true })).await;
+    cluster.apply(Body::CloseAccess(proto::CloseAccess { open: true })).await;
     assert_eq!(follows("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "nobody wishes it");
     assert!(!wishes().await.processes[0].silent);
     let (encryption, given) = follows("mdm1", public_key()).await.unwrap();
     let chain = given.unwrap().chain;
-    let named = Member::of(&CertificateDer::from_pem_slice(chain.as_bytes()).unwrap());
-    assert_eq!((encryption, named), (Encryption::Accept, Some(Member { cluster: CLUSTER, part: Part::Mdm, id: 1 })));
+    let named = ProcessIdentity::from_certificate(&CertificateDer::from_pem_slice(chain.as_bytes()).unwrap());
+    assert_eq!(
+        (encryption, named),
+        (Encryption::Accept, Some(ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Mdm, id: 1 }))
+    );
 
     let reason = |refused: Result<_, Status>| refused.err().and_then(|refusal| status::reason(&refusal));
     assert_eq!(reason(follows("mdm1", vec![4; 9]).await), Some(Reason::Invalid));
@@ -235,14 +238,14 @@ async fn certificates_without_a_token_are_given_only_while_access_is_open_and_so
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_neither_beats_nor_reports_for_another_process() {
+async fn a_server_cannot_send_heartbeats_or_reports_for_another_process() {
     let cluster = Secured::start().await;
     for name in ["sds1", "sds2"] {
         let (name, domain) = (name.to_owned(), "default".to_owned());
-        cluster.does(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
+        cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     }
     let mut liveness = LivenessClient::new(LivenessServer::new(cluster.api.clone()));
-    let as_sds1 = cluster.admits(Part::Sds, 1, "/pflex.v1.Liveness/Beats").unwrap().scope(async {
+    let as_sds1 = cluster.admits(ProcessRole::Sds, 1, "/pflex.v1.Liveness/Beats").unwrap().scope(async {
         let beat = Beat { sds_id: 2, process_id: vec![2; 16], ..Beat::default() };
         let mut answers = liveness.beats(tokio_stream::once(beat)).await.unwrap().into_inner();
         let mut refusals = vec![answers.message().await.unwrap_err()];
@@ -268,52 +271,53 @@ async fn a_server_neither_beats_nor_reports_for_another_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_gains_no_guesses_by_sending_them_together_or_by_naming_other_addresses() {
+async fn login_throttle_holds_against_concurrent_attempts_and_claimed_addresses() {
     const GUESSES: usize = 12;
     let cluster = Secured::start().await;
     let guesses = (0..GUESSES).map(|n| {
         let (user, password, address) = ("admin".into(), format!("guess number {n}"), format!("192.0.2.{n}"));
         let mut request = Request::new(LoginRequest { user, password, address, code: String::new() });
-        request.extensions_mut().insert(cluster.peer(Part::Sdc, 1));
+        request.extensions_mut().insert(cluster.peer(ProcessRole::Sdc, 1));
         cluster.api.login(request)
     });
     let answers = futures::future::join_all(guesses).await;
     let put_off =
         answers.into_iter().filter_map(Result::err).filter(|refusal| refusal.message().contains("too many wrong"));
     assert_ne!(put_off.count(), 0, "all {GUESSES} guesses were judged");
-    let names_addresses = [Part::Sds, Part::Sdc, Part::Mgmt].map(|part| cluster.peer(part, 1).may_be_a_console());
+    let names_addresses =
+        [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mgmt].map(|part| cluster.peer(part, 1).may_be_a_console());
     assert_eq!(names_addresses, [false, false, true]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_current_member() {
     let (cluster, key) = (Secured::start().await, public_key());
-    let expired = |signer: &Signer, part, id| {
-        let member = Member { cluster: CLUSTER, part, id };
-        signer.sign(&PublicKey::of(&key).unwrap(), member, &[], OffsetDateTime::UNIX_EPOCH).unwrap()
+    let expired = |signer: &Signer, role, id| {
+        let member = ProcessIdentity { cluster: CLUSTER, role, id };
+        signer.sign(&PublicKey::from_bytes(&key).unwrap(), member, &[], OffsetDateTime::UNIX_EPOCH).unwrap()
     };
     let reissue = async |certificate| {
         let request = ReissueRequest { certificate, hosts: vec!["node1.test".into()] };
         let given = cluster.api.reissue(Request::new(request)).await?.into_inner();
-        Ok::<_, Status>(Leaf::from_pem(given.chain.as_bytes()).unwrap())
+        Ok::<_, Status>(LeafCertificate::from_pem(given.chain.as_bytes()).unwrap())
     };
     let is_refused = async |certificate, why: &str| {
         let refusal = reissue(certificate).await.unwrap_err();
         assert!(status::reason(&refusal) == Some(Reason::NotAllowed) && refusal.message().contains(why), "{refusal}");
     };
     cluster.api.join(Request::new(cluster.join_request(0, [1; 32], &key).await)).await.unwrap();
-    let leaf = reissue(expired(&cluster.signer, Part::Sdc, 1)).await.unwrap();
+    let leaf = reissue(expired(&cluster.signer, ProcessRole::Sdc, 1)).await.unwrap();
     assert!(leaf.is_valid_at(wall_ms()));
-    assert_eq!(leaf.member, Some(Member { cluster: CLUSTER, part: Part::Sdc, id: 1 }));
+    assert_eq!(leaf.member, Some(ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Sdc, id: 1 }));
     assert_eq!((&leaf.public_key, leaf.hosts), (&key, vec!["node1.test".to_owned()]));
 
-    is_refused(expired(&Signer::found(CLUSTER, 1).unwrap(), Part::Sdc, 1), "not from a CA").await;
+    is_refused(expired(&Signer::self_signed(CLUSTER, 1).unwrap(), ProcessRole::Sdc, 1), "not from a CA").await;
     cluster.record_mdm3(true).await;
-    for (part, id) in [(Part::Mdm, 3), (Part::Sds, 1), (Part::Sdc, 2), (Part::Mgmt, 1)] {
-        is_refused(expired(&cluster.signer, part, id), "was removed").await;
+    for (role, id) in [(ProcessRole::Mdm, 3), (ProcessRole::Sds, 1), (ProcessRole::Sdc, 2), (ProcessRole::Mgmt, 1)] {
+        is_refused(expired(&cluster.signer, role, id), "was removed").await;
     }
     cluster.api.join(Request::new(cluster.join_request(0, [2; 32], &public_key()).await)).await.unwrap();
-    is_refused(expired(&cluster.signer, Part::Sdc, 1), "another key").await;
+    is_refused(expired(&cluster.signer, ProcessRole::Sdc, 1), "another key").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -343,7 +347,7 @@ async fn keys_expire_while_the_cluster_is_off() {
     ] {
         let (role, hash) = (proto::Role::Admin.into(), bearer::hash(&secret).to_vec());
         let create = proto::CreateKey { name: name.into(), role, user_id: 0, hash, valid_ms };
-        let key = Bearer::new(cluster.did(2 * HOUR_MS, Body::CreateKey(create)).await, secret);
+        let key = Bearer::new(cluster.apply_backdated(2 * HOUR_MS, Body::CreateKey(create)).await, secret);
         assert_eq!(cluster.admits_token(&key).is_ok(), is_valid, "{name}");
     }
     let listed = cluster.api.list_keys(Request::new(ListKeysRequest { stale: false })).await.unwrap();
@@ -354,11 +358,11 @@ async fn keys_expire_while_the_cluster_is_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
     let cluster = Secured::start().await;
-    let (access, refresh) = (bearer::with_lifetime([1; 32], crate::state::limits::ACCESS_MS), [2; 32]);
+    let (access, refresh) = (bearer::with_lifetime([1; 32], crate::state::limits::ACCESS_TOKEN_MS), [2; 32]);
     for (off_hours, continues) in [(11, true), (13, false)] {
         let (access_hash, refresh_hash) = (bearer::hash(&access).to_vec(), bearer::hash(&refresh).to_vec());
         let open = proto::OpenLogin { access_hash, refresh_hash, from: "test".into(), ..Default::default() };
-        let id = cluster.did(off_hours * HOUR_MS, Body::OpenLogin(open)).await;
+        let id = cluster.apply_backdated(off_hours * HOUR_MS, Body::OpenLogin(open)).await;
         cluster.admits_token(&Bearer::new(id, access)).unwrap_err();
         let request = RefreshRequest { refresh_token: Bearer::new(id, refresh).to_string() };
         let refreshed = cluster.api.refresh(Request::new(request)).await;
@@ -368,7 +372,7 @@ async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
         }
     }
     let create = proto::CreateLoginCode { user_id: 0, hash: bearer::hash(&[3; 32]).to_vec() };
-    let code = Bearer::new(cluster.did(HOUR_MS, Body::CreateLoginCode(create)).await, [3; 32]).to_string();
+    let code = Bearer::new(cluster.apply_backdated(HOUR_MS, Body::CreateLoginCode(create)).await, [3; 32]).to_string();
     let refusal = cluster.api.login(Request::new(LoginRequest { code, ..Default::default() })).await.unwrap_err();
     assert!(refusal.message().contains("this token has expired"), "{refusal}");
 }

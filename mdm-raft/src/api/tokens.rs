@@ -1,6 +1,6 @@
 //! IO tokens: the command records them, this file signs them. An SDC gets tokens and their keys, never the secret (I7).
 
-use pflex_common::certificate::Part;
+use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
     ids::{ClusterId, KeyId, SdsId, TokenId, VolumeId},
     pb::{
@@ -35,8 +35,8 @@ const SECRET_BYTES: usize = 32;
 impl Tokens for Api {
     async fn issue(&self, request: Request<IssueTokensRequest>) -> Result<Response<IssueTokensReply>, Status> {
         let mut request = request.into_inner();
-        self.speaks_for_itself(Part::Sdc, request.sdc_id)?;
-        let unread = if request.encrypts { Vec::new() } else { self.take_out_encrypted(&mut request) };
+        self.check_caller_identity(ProcessRole::Sdc, request.sdc_id)?;
+        let unread = if request.encrypts { Vec::new() } else { self.reject_encrypted_volumes(&mut request) };
         let body = Body::IssueTokens(proto::IssueTokens {
             sdc_id: request.sdc_id,
             process_id: request.process_id,
@@ -44,9 +44,9 @@ impl Tokens for Api {
             plans: request.plans.into_iter().map(plan).collect(),
         });
         let (_, answer) = self.propose(request.request, body).await?;
-        let Answer::TokensIssued(issued) = answer else { return Err(error::odd_answer()) };
+        let Answer::TokensIssued(issued) = answer else { return Err(error::unexpected_result()) };
         let cluster = self.cluster();
-        let (tokens, planned): (Vec<_>, Vec<_>) = self.look(|state| {
+        let (tokens, planned): (Vec<_>, Vec<_>) = self.read_local(|state| {
             let signed = |id: u64| state.token(TokenId(id)).and_then(|record| sign(state, cluster, record));
             let tokens = issued.token_ids.iter().filter_map(|id| signed(*id)).collect();
             let planned = issued.planned.iter().map(|planned| {
@@ -66,7 +66,7 @@ impl Tokens for Api {
 
     async fn ack(&self, request: Request<AckTokensRequest>) -> Result<Response<AckTokensReply>, Status> {
         let request = request.into_inner();
-        self.speaks_for_itself(Part::Sds, request.sds_id)?;
+        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
         let uses = request
             .uses
             .into_iter()
@@ -85,7 +85,7 @@ impl Tokens for Api {
     /// Returns the token signing secrets, but only to the registered process of an SDS.
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysReply>, Status> {
         let request = request.into_inner();
-        self.speaks_for_itself(Part::Sds, request.sds_id)?;
+        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
         let (_, keys) = self
             .read(false, |state| {
                 let sds = state.sds(SdsId(request.sds_id))?;
@@ -150,7 +150,7 @@ fn hexadecimal(link: Link) -> String {
 impl Api {
     /// Creates a new generation of the token signing secret. The leader's reconciler completes the rotation.
     pub(super) async fn make_secret(&self, request: RotateSecretRequest) -> Result<RotateSecretReply, Status> {
-        self.leading()?;
+        self.require_leader()?;
         let mut secret = vec![0; SECRET_BYTES];
         let random = SystemRandom::new().fill(&mut secret);
         random.map_err(|_| {
@@ -159,7 +159,7 @@ impl Api {
         let rotate = Body::RotateSecret(proto::RotateSecret { secret });
         match self.propose_once(request.request, rotate).await? {
             (_, Answer::Done(made)) => Ok(RotateSecretReply { key_id: u32::try_from(made.id).unwrap_or(0) }),
-            _ => Err(error::odd_answer()),
+            _ => Err(error::unexpected_result()),
         }
     }
 
@@ -169,7 +169,7 @@ impl Api {
             (state.cluster().map(|cluster| cluster.newest_key), state.next_key(), state.retiring_key());
         let of = |(key, _): (KeyId, &crate::state::model::Secret)| {
             let (word, waiting_for, until) = match () {
-                () if Some(key) == next => ("next", self.liveness().without_key(state, key), 0),
+                () if Some(key) == next => ("next", self.liveness().servers_without_key(state, key), 0),
                 () if Some(key) == signing => ("signing", Vec::new(), 0),
                 () => ("retiring", Vec::new(), retiring.map_or(0, |(_, until)| until.get())),
             };
@@ -182,9 +182,9 @@ impl Api {
 impl Api {
     /// Removes encrypted volumes from the request of a client without encryption support, and returns the refusals.
     /// Such a client would write plain text to the volume and read ciphertext as data.
-    fn take_out_encrypted(&self, request: &mut IssueTokensRequest) -> Vec<TokenRefusal> {
+    fn reject_encrypted_volumes(&self, request: &mut IssueTokensRequest) -> Vec<TokenRefusal> {
         let why = "the volume is encrypted, and this client's release does not support encryption; upgrade the client";
-        self.look(|state| {
+        self.read_local(|state| {
             let is_encrypted =
                 |id: u64| state.volume(VolumeId(id)).is_some_and(|volume| !volume.wrapped_key.is_empty());
             // Results are matched to plans by position, so keep these plans but clear their volume id.

@@ -12,9 +12,9 @@ use tonic::{Request, Response, Status};
 use super::{Api, convert, error};
 use crate::{
     command::{Body, proto},
-    placement::{self, Candidate, Copies, Plan},
+    placement::{self, Candidate, Plan, ReplicaSet},
     state::{
-        DeviceFacts, Operation, State,
+        DeviceReports, Operation, State,
         model::{FaultSet, JobKind, Pool},
     },
 };
@@ -28,7 +28,7 @@ impl Topology for Api {
         let pb::CreateFaultSetRequest { request, name, domain, if_not_exists } = request.into_inner();
         let body = Body::CreateFaultSet(proto::CreateFaultSet { name: name.clone(), domain, if_not_exists });
         let id = self.create(request, body).await? as u32;
-        let row = self.look(|state| state.fault_set(FaultSetId(id)).map(|set| fault_set_row(state, set)));
+        let row = self.read_local(|state| state.fault_set(FaultSetId(id)).map(|set| fault_set_row(state, set)));
         Ok(Response::new(row.unwrap_or_else(|| pb::FaultSetRow { id, name, ..pb::FaultSetRow::default() })))
     }
 
@@ -75,7 +75,7 @@ impl Topology for Api {
         let pb::AssignDeviceRequest { request, device_id, pool, if_not_exists } = request.into_inner();
         let body = Body::AssignDevice(proto::AssignDevice { device_id, pool, if_not_exists });
         self.propose_once(request, body).await?;
-        let row = self.look(|state| state.device(DeviceId(device_id)).map(convert::device));
+        let row = self.read_local(|state| state.device(DeviceId(device_id)).map(convert::device));
         Ok(Response::new(row.unwrap_or(pb::Device { id: device_id, ..pb::Device::default() })))
     }
 
@@ -98,14 +98,14 @@ impl Topology for Api {
             .read(stale, |state| {
                 let row = state.pool_by_name(&pool).ok_or_else(|| error::not_found("pool", &pool))?;
                 let space = state.pool_space(row, &facts);
-                let bytes_per_copy = space.is_measured.then(|| space.used.get() / u64::from(row.pg_count));
-                Ok::<_, Status>(Inputs { bytes_per_copy, ..Inputs::of(state, row) })
+                let bytes_per_replica = space.is_measured.then(|| space.used.get() / u64::from(row.pg_count));
+                Ok::<_, Status>(RebalanceInputs { bytes_per_replica, ..RebalanceInputs::read(state, row) })
             })
             .await?;
         let inputs = inputs?;
-        let (pgs, out_of_service, bytes_per_copy) =
-            (inputs.pgs.clone(), inputs.out_of_service.clone(), inputs.bytes_per_copy);
-        let copies = (inputs.groups.len() * inputs.copies) as u32;
+        let (pgs, out_of_service, bytes_per_replica) =
+            (inputs.pgs.clone(), inputs.out_of_service.clone(), inputs.bytes_per_replica);
+        let copies = (inputs.replica_sets.len() * inputs.copies) as u32;
         // Planning thousands of PGs over hundreds of devices is slow, so keep it off the async workers.
         let plan = tokio::task::spawn_blocking(move || inputs.plan()).await;
         let plan = plan.map_err(|why| status::status(Reason::Internal, why.to_string()))?.ok_or_else(|| {
@@ -116,18 +116,18 @@ impl Topology for Api {
             status::status(Reason::Precondition, what)
         })?;
         let step = |step: &placement::Move| pb::CopyMove {
-            pg: Some(pb::PgId { pool_id: pgs[step.group].pool.get(), index: pgs[step.group].index.get() }),
+            pg: Some(pb::PgId { pool_id: pgs[step.pg].pool.get(), index: pgs[step.pg].index.get() }),
             from_device_id: step.from.get(),
             to_device_id: step.to.get(),
         };
         Ok(Response::new(pb::PlanRebalanceReply {
             revision: revision.get(),
             moves: plan.moves.iter().map(step).collect(),
-            least: plan.least,
+            least: plan.min_moves,
             copies,
             imbalance_before_permille: plan.imbalance_before,
             imbalance_after_permille: plan.imbalance_after,
-            bytes_per_copy,
+            bytes_per_copy: bytes_per_replica,
             out_of_service_device_ids: out_of_service.iter().map(|device| device.get()).collect(),
         }))
     }
@@ -143,7 +143,7 @@ impl Topology for Api {
         let body = Body::Rebalance(proto::Rebalance { pool: pool.clone(), planned, cancel });
         self.propose_once(request, body).await?;
         // An unused pool has no data to move.
-        let used = self.look(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
+        let used = self.read_local(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
         Ok(Response::new(pb::RebalanceReply { moves: if used { planned } else { 0 } }))
     }
 
@@ -153,7 +153,7 @@ impl Topology for Api {
             self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(device_id) }).await?;
         }
         let facts = self.device_facts();
-        let used = self.look(|state| used_of_pools(state, &facts));
+        let used = self.read_local(|state| pool_usage(state, &facts));
         let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used });
         self.propose_once(request, body).await?;
         self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
@@ -187,10 +187,10 @@ impl Topology for Api {
             self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(0) }).await?;
         }
         let facts = self.device_facts();
-        let used = if protected { self.look(|state| used_of_pools(state, &facts)) } else { Vec::new() };
+        let used = if protected { self.read_local(|state| pool_usage(state, &facts)) } else { Vec::new() };
         let enter = proto::EnterMaintenance { name: sds.clone(), protected, used, prepared: false };
         self.propose_once(request, Body::EnterMaintenance(enter)).await?;
-        Ok(Response::new(self.look(|state| maintenance_reply(state, &sds))))
+        Ok(Response::new(self.read_local(|state| maintenance_reply(state, &sds))))
     }
 
     async fn exit_maintenance(
@@ -214,22 +214,22 @@ impl Topology for Api {
 
 /// The inputs of a rebalance plan, read from one revision of the state.
 #[derive(Default)]
-struct Inputs {
+struct RebalanceInputs {
     pgs: Vec<PgId>,
-    groups: Vec<Copies>,
+    replica_sets: Vec<ReplicaSet>,
     copies: usize,
     candidates: Vec<Candidate>,
     out_of_service: Vec<DeviceId>,
-    bytes_per_copy: Option<u64>,
+    bytes_per_replica: Option<u64>,
 }
 
-impl Inputs {
-    fn of(state: &State, pool: &Pool) -> Self {
-        let candidates = state.candidates_in_the_end(pool.id);
+impl RebalanceInputs {
+    fn read(state: &State, pool: &Pool) -> Self {
+        let candidates = state.candidates_after_maintenance(pool.id);
         let able: BTreeSet<DeviceId> = candidates.iter().map(|candidate| candidate.device).collect();
         Self {
             pgs: state.pgs_of(pool.id).map(|pg| pg.id).collect(),
-            groups: state.pgs_of(pool.id).map(|pg| pg.places().collect()).collect(),
+            replica_sets: state.pgs_of(pool.id).map(|pg| pg.final_replicas().collect()).collect(),
             copies: pool.copies as usize,
             out_of_service: state
                 .all_devices()
@@ -237,18 +237,18 @@ impl Inputs {
                 .map(|device| device.id)
                 .collect(),
             candidates,
-            bytes_per_copy: None,
+            bytes_per_replica: None,
         }
     }
 
     fn plan(&self) -> Option<Plan> {
-        placement::plan(&self.groups, self.copies, &self.candidates)
+        placement::plan(&self.replica_sets, self.copies, &self.candidates)
     }
 }
 
 /// Returns the bytes used by all replicas of each pool whose devices have reported. The command uses them to check
 /// capacity again when it is applied.
-fn used_of_pools(state: &State, facts: &DeviceFacts) -> Vec<proto::PoolUse> {
+fn pool_usage(state: &State, facts: &DeviceReports) -> Vec<proto::PoolUse> {
     let row = |pool: &Pool| {
         let space = state.pool_space(pool, facts);
         let bytes = space.used.get().saturating_mul(pool.copies.into());
@@ -261,7 +261,7 @@ fn maintenance_reply(state: &State, name: &str) -> pb::MaintenanceReply {
     let sds = state.sds_by_name(name);
     pb::MaintenanceReply {
         entered: sds.is_some_and(|sds| sds.maintenance.is_some()),
-        copies_left: sds.map_or(0, |sds| state.copies_of(sds.id) as u64),
+        copies_left: sds.map_or(0, |sds| state.replica_count_of_sds(sds.id) as u64),
     }
 }
 
@@ -271,7 +271,7 @@ fn drain_reply(state: &State, devices: &[DeviceId], now: LogTime) -> pb::DrainRe
     let jobs = pools.into_iter().filter_map(|pool| state.open_job(pool, JobKind::Drain));
     pb::DrainReply {
         draining,
-        copies_left: devices.iter().map(|device| state.copies_on(*device) as u64).sum(),
+        copies_left: devices.iter().map(|device| state.replicas_on(*device) as u64).sum(),
         waits_for: jobs.filter(|_| draining).flat_map(|job| state.job_waits_for(job, now)).collect(),
     }
 }

@@ -28,7 +28,7 @@ impl VolumeKeys for Api {
         &self,
         _request: Request<pb::ListClientKeysRequest>,
     ) -> Result<Response<pb::ListClientKeysReply>, Status> {
-        self.leading()?;
+        self.require_leader()?;
         let clients = self.reports().conditions(REPORT_VALID).into_iter().filter_map(|(client, condition)| {
             Some(pb::ClientKeys { sdc_id: client.id, fingerprints: condition.volume_keys?.fingerprints })
         });
@@ -40,7 +40,7 @@ impl VolumeKeys for Api {
         let keys = keys.into_iter().map(|pb::RewrappedKey { old, new }| proto::RewrappedKey { old, new }).collect();
         match self.propose_once(request, Body::RewrapKeys(proto::RewrapKeys { keys })).await? {
             (_, Answer::Done(done)) => Ok(Response::new(pb::RewrapKeysReply { volumes: done.id })),
-            _ => Err(error::odd_answer()),
+            _ => Err(error::unexpected_result()),
         }
     }
 }
@@ -48,12 +48,12 @@ impl VolumeKeys for Api {
 impl Api {
     /// The findings from the latest reports, so that `status` agrees with a `volume map --wait` that has just failed.
     pub(super) fn missing_keys(&self) -> Vec<Stall> {
-        if self.leading().is_err() {
+        if self.require_leader().is_err() {
             return Vec::new();
         }
         let reports = self.reports().conditions(REPORT_VALID);
         let keys = reports.iter().filter_map(|(client, report)| Some((*client, report.volume_keys.as_ref()?)));
-        self.look(|state| keys.filter_map(|(client, keys)| locked_volumes(state, client, keys)).collect())
+        self.read_local(|state| keys.filter_map(|(client, keys)| locked_volumes(state, client, keys)).collect())
     }
 }
 

@@ -13,46 +13,46 @@ use pflex_proto::status::{self, Reason};
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::{Status, body::Body, codegen::http::HeaderMap};
 
-use super::{Api, access::flaw_words};
+use super::{Api, access::credential_error_text};
 use crate::state::model::CredentialId;
 
 /// The interval between credential checks.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Watched {
-    answer: Body,
+struct ExpiringBody {
+    body: Body,
     api: Api,
     credential: CredentialId,
-    looks: Interval,
+    checks: Interval,
 }
 
 /// Wraps a response body so that it ends when `credential` becomes invalid.
-pub(super) fn watched(answer: Body, api: Api, credential: CredentialId) -> Body {
-    let mut looks = tokio::time::interval_at(tokio::time::Instant::now() + LOOK, LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    Body::new(Watched { answer, api, credential, looks })
+pub(super) fn end_on_expiry(body: Body, api: Api, credential: CredentialId) -> Body {
+    let mut checks = tokio::time::interval_at(tokio::time::Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    Body::new(ExpiringBody { body, api, credential, checks })
 }
 
-impl http_body::Body for Watched {
+impl http_body::Body for ExpiringBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        while self.looks.poll_tick(context).is_ready() {
+        while self.checks.poll_tick(context).is_ready() {
             let now = self.api.log_time();
-            if let Err(flaw) = self.api.look(|state| state.is_in_force(self.credential, now)) {
-                let over = status::status(Reason::NotLoggedIn, flaw_words(flaw));
+            if let Err(flaw) = self.api.read_local(|state| state.check_credential_valid(self.credential, now)) {
+                let over = status::status(Reason::NotLoggedIn, credential_error_text(flaw));
                 // gRPC sends the final status in trailers. Drop the inner body so that it cannot send trailers too.
-                self.answer = Body::empty();
+                self.body = Body::empty();
                 let mut trailers = HeaderMap::new();
                 over.add_header(&mut trailers)?;
                 return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
             }
         }
-        Pin::new(&mut self.answer).poll_frame(context)
+        Pin::new(&mut self.body).poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.answer.is_end_stream()
+        self.body.is_end_stream()
     }
 }

@@ -74,7 +74,7 @@ impl Work for Api {
             spare_percent,
         };
         self.propose_once(request, Body::SetRebuildPolicy(set)).await?;
-        let pools = self.look(|state| {
+        let pools = self.read_local(|state| {
             let pool = state.resolve(pflex_proto::pb::EntityKind::Pool, &pool);
             let said = state.all_pools().filter(|row| pool.is_empty() || row.name == pool);
             said.map(convert::pool).collect()
@@ -112,8 +112,8 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, filling: Option<Resync>) 
         id: job.id.0,
         pool: state.pool(job.pool).map_or_else(|| format!("#{}", job.pool), |pool| pool.name.clone()),
         state: if paused { "paused".to_owned() } else { job.state.to_string() },
-        groups_left: job.groups_left.into(),
-        groups_done: job.groups_done,
+        groups_left: job.pgs_left.into(),
+        groups_done: job.pgs_done,
         opened_at_ms: job.opened.wall_ms,
         opened_revision: job.opened.revision.get(),
         why: job.why.clone(),
@@ -126,7 +126,7 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, filling: Option<Resync>) 
         copies_left: match job.kind {
             JobKind::Rebuild => state.missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total()),
             // One replica per PG.
-            JobKind::Drain | JobKind::Rebalance => job.groups_left.into(),
+            JobKind::Drain | JobKind::Rebalance => job.pgs_left.into(),
         },
         bytes_left: filling.map(|filling| filling.left_bytes),
         bytes_per_second: filling.map(|filling| filling.bytes_per_second),
@@ -154,7 +154,7 @@ mod tests {
     use crate::state::model::{JobId, JobState, Moment};
 
     #[test]
-    fn the_end_is_reckoned_from_bytes_and_without_them_from_groups() {
+    fn eta_is_estimated_from_bytes_or_else_from_pgs() {
         let moment = |at: u64| Moment { revision: Revision(at), at: LogTime(at), wall_ms: at };
         let job = Job {
             pool: PoolId(1),
@@ -162,8 +162,8 @@ mod tests {
             kind: JobKind::Rebuild,
             planned: 0,
             state: JobState::Running,
-            groups_left: 30,
-            groups_done: 15,
+            pgs_left: 30,
+            pgs_done: 15,
             opened: moment(1_000),
             finished: None,
             since: LogTime(5_000),
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(row(Some(listing)).eta_ms, Some(6_000), "nobody knows yet how much there is");
         let waits = Job { state: JobState::Waiting, ..job.clone() };
         assert_eq!(rebuild_row(&state, &waits, now, None).eta_ms, None);
-        let done = Job { state: JobState::Done, groups_left: 0, finished: Some(moment(6_500)), ..job };
+        let done = Job { state: JobState::Done, pgs_left: 0, finished: Some(moment(6_500)), ..job };
         let row = rebuild_row(&state, &done, now, Some(filling));
         assert_eq!((row.eta_ms, row.bytes_left, row.duration_ms, row.finished_at_ms), (None, None, 5_500, 6_500));
     }

@@ -15,7 +15,7 @@
 mod read;
 mod write;
 
-pub use read::{BackupError, BackupReader, Item};
+pub use read::{BackupError, BackupReader, TableRows};
 pub use write::BackupWriter;
 
 use crate::{pb::pflex::mdm::backup::v1 as proto, state::Table};
@@ -25,9 +25,9 @@ const MAGIC: &[u8; 8] = b"PFLEXBAK";
 /// The newest format this version knows.
 const FORMAT: u32 = 2;
 /// The format of a backup without volume trees and snapshot barriers.
-const PLAIN: u32 = 1;
+const FORMAT_WITHOUT_LAYERS: u32 = 1;
 /// A larger block counts as corruption: blocks are filled to 256 KiB, and a row is no larger than a command.
-const MOST_BLOCK_BYTES: u32 = 16 << 20;
+const MAX_BLOCK_BYTES: u32 = 16 << 20;
 
 const HEAD: u8 = 1;
 const ROWS: u8 = 2;
@@ -37,7 +37,7 @@ const END: u8 = 3;
 pub type Head = proto::Head;
 
 /// Whether rows of this table belong into a backup.
-pub(crate) const fn is_kept(table: Table) -> bool {
+pub(crate) const fn is_backed_up(table: Table) -> bool {
     !matches!(
         table,
         Table::Sessions
@@ -106,11 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn any_cut_is_noticed_and_said_where() {
+    fn any_truncation_is_detected_with_its_offset() {
         let (bytes, _) = file();
         for length in 0..bytes.len() {
             let error = read(&bytes[..length]).unwrap_err();
-            let said = matches!(error, BackupError::Short { at } if at <= length as u64);
+            let said = matches!(error, BackupError::Truncated { at } if at <= length as u64);
             assert!(said, "cut at {length}: {error}");
         }
         let longer = [bytes.as_slice(), b"x"].concat();

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use prost::Message as _;
 use ring::digest::{self, SHA256};
 
-use super::{END, FORMAT, HEAD, Head, MAGIC, MOST_BLOCK_BYTES, ROWS, checksum, proto};
+use super::{END, FORMAT, HEAD, Head, MAGIC, MAX_BLOCK_BYTES, ROWS, checksum, proto};
 use crate::state::Table;
 
 /// Why a file is rejected as a backup. Each `Display` is one line that says what is wrong and where.
@@ -25,7 +25,7 @@ pub enum BackupError {
     },
     /// The file is truncated before its end block.
     #[error("it is truncated in the block at byte {at}; use another copy of the file")]
-    Short {
+    Truncated {
         /// Where the last, incomplete block begins.
         at: u64,
     },
@@ -50,7 +50,7 @@ pub enum BackupError {
 
 /// Rows of one table.
 #[derive(Debug)]
-pub struct Item {
+pub struct TableRows {
     /// The table.
     pub table: Table,
     /// Keys and values.
@@ -61,8 +61,8 @@ pub struct Item {
 pub struct BackupReader<R> {
     from: R,
     digest: digest::Context,
-    at: u64,
-    number: u64,
+    offset: u64,
+    block_number: u64,
     rows: u64,
     head: Head,
     ended: bool,
@@ -76,12 +76,12 @@ impl<R: Read> BackupReader<R> {
     pub fn new(from: R) -> Result<Self, BackupError> {
         let digest = digest::Context::new(&SHA256);
         let head = Head::default();
-        let mut reader = Self { from, digest, at: 0, number: 0, rows: 0, head, ended: false };
-        let magic = reader.take(MAGIC.len(), 0)?;
+        let mut reader = Self { from, digest, offset: 0, block_number: 0, rows: 0, head, ended: false };
+        let magic = reader.read_bytes(MAGIC.len(), 0)?;
         if magic != MAGIC {
             return Err(BackupError::NotABackup);
         }
-        let format = reader.take_u32(0)?;
+        let format = reader.read_u32(0)?;
         if format > FORMAT {
             return Err(BackupError::NewerFormat { found: format, known: FORMAT });
         }
@@ -100,7 +100,7 @@ impl<R: Read> BackupReader<R> {
     ///
     /// # Errors
     /// See [`BackupError`].
-    pub fn next_rows(&mut self) -> Result<Option<Item>, BackupError> {
+    pub fn next_rows(&mut self) -> Result<Option<TableRows>, BackupError> {
         if self.ended {
             return Ok(None);
         }
@@ -113,7 +113,7 @@ impl<R: Read> BackupReader<R> {
                 let table = *table.ok_or(BackupError::NewerTable { table: rows.table })?;
                 self.rows += rows.rows.len() as u64;
                 let rows = rows.rows.into_iter().map(|row| (row.key, row.value)).collect();
-                Ok(Some(Item { table, rows }))
+                Ok(Some(TableRows { table, rows }))
             }
             END => {
                 let end = proto::End::decode(payload.as_slice()).map_err(|error| damaged(at, error))?;
@@ -121,7 +121,7 @@ impl<R: Read> BackupReader<R> {
                     return Err(damaged(at, "the file digest does not match"));
                 }
                 if self.from.read(&mut [0]).map_err(BackupError::Io)? != 0 {
-                    return Err(damaged(self.at, "unexpected data after the end block"));
+                    return Err(damaged(self.offset, "unexpected data after the end block"));
                 }
                 self.ended = true;
                 Ok(None)
@@ -131,36 +131,38 @@ impl<R: Read> BackupReader<R> {
     }
 
     fn block(&mut self) -> Result<(u64, u8, Vec<u8>), BackupError> {
-        let at = self.at;
-        let length = self.take_u32(at)?;
-        if length > MOST_BLOCK_BYTES {
+        let at = self.offset;
+        let length = self.read_u32(at)?;
+        if length > MAX_BLOCK_BYTES {
             return Err(damaged(at, format!("invalid block length {length}")));
         }
-        let kind = self.take(1, at)?[0];
-        let payload = self.take(length as usize, at)?;
-        let crc = self.take_u32(at)?;
-        if crc != checksum(self.number, kind, &payload) {
-            return Err(damaged(at, format!("the checksum of block {} is wrong", self.number)));
+        let kind = self.read_bytes(1, at)?[0];
+        let payload = self.read_bytes(length as usize, at)?;
+        let crc = self.read_u32(at)?;
+        if crc != checksum(self.block_number, kind, &payload) {
+            return Err(damaged(at, format!("the checksum of block {} is wrong", self.block_number)));
         }
-        self.number += 1;
+        self.block_number += 1;
         Ok((at, kind, payload))
     }
 
-    fn take_u32(&mut self, block: u64) -> Result<u32, BackupError> {
-        let bytes = self.take(4, block)?;
+    fn read_u32(&mut self, block: u64) -> Result<u32, BackupError> {
+        let bytes = self.read_bytes(4, block)?;
         Ok(u32::from_le_bytes(bytes.try_into().expect("four bytes were read")))
     }
 
     /// Reads exactly `length` bytes. `block` is the current block's offset, for errors.
-    fn take(&mut self, length: usize, block: u64) -> Result<Vec<u8>, BackupError> {
+    fn read_bytes(&mut self, length: usize, block: u64) -> Result<Vec<u8>, BackupError> {
         let mut bytes = vec![0; length];
         match self.from.read_exact(&mut bytes) {
             Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(BackupError::Short { at: block }),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Err(BackupError::Truncated { at: block });
+            }
             Err(error) => return Err(BackupError::Io(error)),
         }
         self.digest.update(&bytes);
-        self.at += length as u64;
+        self.offset += length as u64;
         Ok(bytes)
     }
 }

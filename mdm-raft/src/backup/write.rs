@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use prost::Message as _;
 use ring::digest::{self, SHA256};
 
-use super::{END, FORMAT, HEAD, Head, MAGIC, PLAIN, ROWS, checksum, proto};
+use super::{END, FORMAT, FORMAT_WITHOUT_LAYERS, HEAD, Head, MAGIC, ROWS, checksum, proto};
 use crate::state::Table;
 
 /// The target size of a block of rows; small enough for one message.
@@ -15,7 +15,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 pub struct BackupWriter<W> {
     to: W,
     digest: digest::Context,
-    number: u64,
+    block_number: u64,
     rows: u64,
     table: Option<Table>,
     block: Vec<proto::Row>,
@@ -30,9 +30,9 @@ impl<W: Write> BackupWriter<W> {
     /// If writing fails.
     pub fn new(to: W, head: &Head, layered: bool) -> io::Result<Self> {
         let digest = digest::Context::new(&SHA256);
-        let mut writer = Self { to, digest, number: 0, rows: 0, table: None, block: Vec::new(), bytes: 0 };
+        let mut writer = Self { to, digest, block_number: 0, rows: 0, table: None, block: Vec::new(), bytes: 0 };
         writer.put(MAGIC)?;
-        writer.put(&if layered { FORMAT } else { PLAIN }.to_le_bytes())?;
+        writer.put(&if layered { FORMAT } else { FORMAT_WITHOUT_LAYERS }.to_le_bytes())?;
         writer.write_block(HEAD, &head.encode_to_vec())?;
         Ok(writer)
     }
@@ -73,8 +73,8 @@ impl<W: Write> BackupWriter<W> {
 
     fn write_block(&mut self, kind: u8, payload: &[u8]) -> io::Result<()> {
         let length = u32::try_from(payload.len()).map_err(|_| io::Error::other("a row larger than 4 GiB"))?;
-        let crc = checksum(self.number, kind, payload);
-        self.number += 1;
+        let crc = checksum(self.block_number, kind, payload);
+        self.block_number += 1;
         let block = [&length.to_le_bytes(), &[kind][..], payload, &crc.to_le_bytes()].concat();
         self.put(&block)
     }

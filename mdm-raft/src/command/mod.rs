@@ -186,7 +186,7 @@ impl Command {
 
 impl Outcome {
     /// Creates the outcome of the command applied at `revision`.
-    pub fn of(revision: Revision, answer: Answer) -> Self {
+    pub fn new(revision: Revision, answer: Answer) -> Self {
         Self { revision: revision.get(), result: Some(answer) }
     }
 

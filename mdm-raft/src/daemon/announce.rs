@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use pflex_common::{
     clock::wall_ms,
     host,
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::Endpoint,
     shutdown::Shutdown,
 };
@@ -18,12 +18,12 @@ use pflex_proto::{
 };
 use uuid::Uuid;
 
-use crate::raft::{RaftGroup, SpaceLevel, Standing};
+use crate::raft::{MemberStatus, RaftGroup, SpaceLevel};
 
 /// The interval between health reports.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// The retry delay.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// This MDM's identity, and the MDMs to contact.
 pub(super) struct Announcement {
@@ -56,9 +56,9 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         process_id,
         ..HealthReport::default()
     };
-    let patience = Patience::within(Duration::from_secs(5));
+    let patience = CallTimeouts::within(Duration::from_secs(5));
     let work = async {
-        member(&group, &client).await;
+        wait_for_membership(&group, &client).await;
         // Registering again is harmless, so this needs no exactly-once session.
         while let Err(error) = client
             .read(patience, |connection| {
@@ -68,11 +68,11 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             .await
         {
             tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         loop {
-            member(&group, &client).await;
-            let disk = shortage(&group).await;
+            wait_for_membership(&group, &client).await;
+            let disk = disk_shortage(&group).await;
             let sent = client.read(patience, |connection| {
                 let report =
                     HealthReport { metrics: host::process_metrics(), wall_ms: wall_ms(), disk, ..report.clone() };
@@ -85,7 +85,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             // start and end.
             for _ in 0..REPORT_EVERY.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                if disk.is_some() || shortage(&group).await.is_some() {
+                if disk.is_some() || disk_shortage(&group).await.is_some() {
                     break;
                 }
             }
@@ -98,7 +98,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
     }
 }
 
-async fn shortage(group: &RaftGroup) -> Option<DiskShortage> {
+async fn disk_shortage(group: &RaftGroup) -> Option<DiskShortage> {
     let space = group.disk_space().await?;
     let full = match space.level() {
         SpaceLevel::Enough => return None,
@@ -121,16 +121,16 @@ async fn prefetch_names(group: &RaftGroup) {
                 endpoint.prefetch().await;
             }
         }
-        if let Ok(Err(_closed)) = tokio::time::timeout(RETRY, changes.changed()).await {
-            tokio::time::sleep(RETRY).await;
+        if let Ok(Err(_closed)) = tokio::time::timeout(RETRY_DELAY, changes.changed()).await {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Waits until this MDM is a Raft member, then gives `client` the current member list.
-async fn member(group: &RaftGroup, client: &MdmClient) {
-    while group.standing() != Standing::Member {
-        tokio::time::sleep(RETRY).await;
+async fn wait_for_membership(group: &RaftGroup, client: &MdmClient) {
+    while group.member_status() != MemberStatus::Member {
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     let members = group.members().get();
     client.learn_members(members.as_of, members.apis.iter().filter_map(|api| api.parse().ok()).collect()).await;

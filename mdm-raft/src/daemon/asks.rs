@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pflex_common::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     shutdown::Shutdown,
 };
 use pflex_proto::{
@@ -12,19 +12,19 @@ use pflex_proto::{
 };
 
 use super::MdmConfig;
-use crate::raft::{RaftGroup, Standing};
+use crate::raft::{MemberStatus, RaftGroup};
 
 /// The timeout of one `AddNode` call; each call advances the change by one step.
-const ONE_STEP: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retry delay after a transient error.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The retry delay after an authorization failure: this MDM was removed, and only an administrator can undo that.
-const UNWANTED: Duration = Duration::from_secs(60);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Calls `AddNode` until this MDM is a voter or was removed, or until `shutdown`. A removed MDM never rejoins by
 /// itself.
-pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown) {
-    if config.promised.is_none() {
+pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shutdown: Shutdown) {
+    if config.expected_store.is_none() {
         return;
     }
     // Present the certificate even to an MDM on the same host, which would otherwise treat the caller as the
@@ -38,8 +38,8 @@ pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown)
         raft_address: config.addresses.raft.clone(),
     };
     let work = async {
-        while group.standing() != Standing::Removed {
-            let step = client.read(Patience::within(ONE_STEP), |connection| {
+        while group.member_status() != MemberStatus::Removed {
+            let step = client.read(CallTimeouts::within(STEP_TIMEOUT), |connection| {
                 let request = request.clone();
                 async move { ClusterClient::new(connection).add_node(request).await }
             });
@@ -49,7 +49,7 @@ pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown)
                 Err(error) => {
                     tracing::info!(%error, "this MDM has not been added to the cluster yet; retrying");
                     let unwanted = matches!(error.reason(), Some(Reason::NotLoggedIn | Reason::NotAllowed));
-                    tokio::time::sleep(if unwanted { UNWANTED } else { RETRY }).await;
+                    tokio::time::sleep(if unwanted { DENIED_RETRY_DELAY } else { RETRY_DELAY }).await;
                 }
             }
         }

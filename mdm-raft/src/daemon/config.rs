@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     api::Limits,
-    raft::{Links, MdmNode},
+    raft::{FaultInjector, MdmNode},
 };
 
 /// The MDM's configuration file, before validation.
@@ -109,12 +109,12 @@ pub struct MdmConfig {
     /// The store that this MDM must have (S18). `None` for a joining MDM, which creates its own.
     pub(super) store: Option<StoreUuid>,
     /// The store uuid that the cluster expects from an MDM that joined with a token.
-    pub(super) promised: Option<StoreUuid>,
+    pub(super) expected_store: Option<StoreUuid>,
     /// The initial members; empty for a joining MDM.
-    pub(super) first: BTreeMap<MdmId, MdmNode>,
+    pub(super) initial_members: BTreeMap<MdmId, MdmNode>,
     pub(super) apis: Vec<Endpoint>,
     pub(super) limits: Limits,
-    pub(super) links: Links,
+    pub(super) links: FaultInjector,
 }
 
 impl TryFrom<MdmConfigFile> for MdmConfig {
@@ -125,8 +125,8 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
         let mut stores = BTreeSet::new();
         for member in &file.members {
             let node = MdmNode {
-                raft_address: member.raft.on_this_host().to_string(),
-                api_address: member.api.on_this_host().to_string(),
+                raft_address: member.raft.wildcard_to_loopback().to_string(),
+                api_address: member.api.wildcard_to_loopback().to_string(),
                 store: member.store,
             };
             if member.id == MdmId(0) || members.insert(member.id, node).is_some() {
@@ -136,7 +136,7 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
                 return Err(ConfigError::SharedStore(member.store));
             }
         }
-        let own = Self::own(&file)?;
+        let own = Self::own_settings(&file)?;
         if file.id == MdmId(0) {
             return Err(ConfigError::BadId(file.id));
         }
@@ -147,16 +147,16 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
             listen_api: file.listen_api.unwrap_or_else(|| own.api.clone()),
             listen_raft: file.listen_raft.unwrap_or_else(|| own.raft.clone()),
             addresses: Addresses {
-                api: own.api.on_this_host().to_string(),
-                raft: own.raft.on_this_host().to_string(),
+                api: own.api.wildcard_to_loopback().to_string(),
+                raft: own.raft.wildcard_to_loopback().to_string(),
                 ..Addresses::default()
             },
             store: own.store,
-            promised: own.promised,
-            first: members,
-            apis: own.peers.iter().map(Endpoint::on_this_host).collect(),
+            expected_store: own.expected_store,
+            initial_members: members,
+            apis: own.peers.iter().map(Endpoint::wildcard_to_loopback).collect(),
             limits: file.limits,
-            links: Links::default(),
+            links: FaultInjector::default(),
         })
     }
 }
@@ -169,40 +169,40 @@ impl MdmConfig {
 
     /// Sets the Raft link hooks, for fault injection.
     #[must_use]
-    pub fn with_links(self, links: Links) -> Self {
+    pub fn with_links(self, links: FaultInjector) -> Self {
         Self { links, ..self }
     }
 
     /// Returns whether this MDM bootstraps the Raft group. Exactly one must: the initial member with the lowest id.
     pub(super) fn bootstraps(&self) -> bool {
-        self.first.keys().next() == Some(&self.id)
+        self.initial_members.keys().next() == Some(&self.id)
     }
 
-    fn own(file: &MdmConfigFile) -> Result<Own, ConfigError> {
+    fn own_settings(file: &MdmConfigFile) -> Result<OwnSettings, ConfigError> {
         match &file.join {
             Some(_) if !file.members.is_empty() => Err(ConfigError::MembersAndJoin),
             Some(join) if join.mdm.is_empty() => Err(ConfigError::NoMembers),
             Some(join) => {
                 let JoinFile { api, raft, mdm, store } = join.clone();
-                Ok(Own { api, raft, store: None, promised: store, peers: mdm })
+                Ok(OwnSettings { api, raft, store: None, expected_store: store, peers: mdm })
             }
             None if file.members.is_empty() => Err(ConfigError::NoMembers),
             None => {
                 let own = file.members.iter().find(|member| member.id == file.id);
                 let own = own.ok_or(ConfigError::NotAMember(file.id))?.clone();
                 let peers = file.members.iter().map(|member| member.api.clone()).collect();
-                Ok(Own { api: own.api, raft: own.raft, store: Some(own.store), promised: None, peers })
+                Ok(OwnSettings { api: own.api, raft: own.raft, store: Some(own.store), expected_store: None, peers })
             }
         }
     }
 }
 
 /// This MDM's own settings, from either `members` or `join`.
-struct Own {
+struct OwnSettings {
     api: Endpoint,
     raft: Endpoint,
     store: Option<StoreUuid>,
-    promised: Option<StoreUuid>,
+    expected_store: Option<StoreUuid>,
     peers: Vec<Endpoint>,
 }
 
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joins_lists_whom_it_joins_and_no_stores() {
+    fn a_joining_node_lists_its_peers_and_no_stores() {
         let join = JoinFile {
             api: Endpoint::new("127.0.0.1", 8_031),
             raft: Endpoint::new("127.0.0.1", 8_032),
@@ -286,6 +286,6 @@ mod tests {
             (config.listen_api.to_string(), config.addresses.api),
             ("0.0.0.0:8001".into(), "127.0.0.1:8001".into())
         );
-        assert!(config.first.values().all(|node| node.api_address == "127.0.0.1:8001"));
+        assert!(config.initial_members.values().all(|node| node.api_address == "127.0.0.1:8001"));
     }
 }

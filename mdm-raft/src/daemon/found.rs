@@ -6,7 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use pflex_common::{
-    certificate::{Member, Part},
+    certificate::{ProcessIdentity, ProcessRole},
     clock::wall_ms,
     net::{Endpoint, TlsContext},
 };
@@ -16,13 +16,13 @@ use time::OffsetDateTime;
 use super::{DaemonError, MdmConfig, init};
 use crate::{
     api,
-    authority::{CERTIFICATE_LIFE, PublicKey, Signer},
+    authority::{CERTIFICATE_VALIDITY, PublicKey, Signer},
     command::{Body, Command, proto},
     raft::{GroupConfig, ProposeError, RaftGroup},
 };
 
 /// The initial credentials of a new cluster.
-pub struct Founding {
+pub struct InitialCredentials {
     /// The name of the first administrator.
     pub user: String,
     /// The first administrator's password.
@@ -33,7 +33,7 @@ pub struct Founding {
 
 /// Why bootstrapping a cluster failed.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// The store cannot be created or opened.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
@@ -42,7 +42,7 @@ pub enum FoundError {
     Password(String),
     /// The CA cannot be created.
     #[error("cannot create the cluster CA")]
-    Authority(#[from] rcgen::Error),
+    Ca(#[from] rcgen::Error),
     /// The MDM did not become the leader.
     #[error("the MDM was not elected leader of its new single-member cluster")]
     NoLeader,
@@ -59,12 +59,15 @@ pub enum FoundError {
 ///
 /// # Errors
 ///
-/// See [`FoundError`]. A store that was already created is unusable and must be removed before a retry.
-pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificates, FoundError> {
-    let Founding { user, password, key } = founding;
+/// See [`BootstrapError`]. A store that was already created is unusable and must be removed before a retry.
+pub async fn bootstrap_secured(
+    config: &MdmConfig,
+    founding: InitialCredentials,
+) -> Result<Certificates, BootstrapError> {
+    let InitialCredentials { user, password, key } = founding;
     let password_hash =
-        api::password_hash(password).await.map_err(|status| FoundError::Password(status.message().to_owned()))?;
-    let signer = Signer::found(config.cluster, 1)?;
+        api::password_hash(password).await.map_err(|status| BootstrapError::Password(status.message().to_owned()))?;
+    let signer = Signer::self_signed(config.cluster, 1)?;
     init(config)?;
 
     // Listen on an ephemeral loopback port: there are no peers yet.
@@ -82,7 +85,7 @@ pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificate
         user,
         password_hash,
     };
-    let begun = begin(config, &group, founding).await;
+    let begun = propose_bootstrap(config, &group, founding).await;
     group.shutdown().await;
     begun?;
     own_certificates(config, &signer, &key)
@@ -93,12 +96,12 @@ pub(super) fn own_certificates(
     config: &MdmConfig,
     signer: &Signer,
     key: &PublicKey,
-) -> Result<Certificates, FoundError> {
-    let member = Member { cluster: config.cluster, part: Part::Mdm, id: config.id.get() };
+) -> Result<Certificates, BootstrapError> {
+    let member = ProcessIdentity { cluster: config.cluster, role: ProcessRole::Mdm, id: config.id.get() };
     Ok(Certificates {
         chain: signer.sign(key, member, &own_hosts(config), now())?,
         authorities: signer.certificate().to_owned(),
-        valid_ms: u64::try_from(CERTIFICATE_LIFE.whole_milliseconds()).unwrap_or_default(),
+        valid_ms: u64::try_from(CERTIFICATE_VALIDITY.whole_milliseconds()).unwrap_or_default(),
     })
 }
 
@@ -108,10 +111,14 @@ pub(super) fn own_hosts(config: &MdmConfig) -> Vec<String> {
     endpoints.iter().flatten().map(|endpoint| endpoint.host().to_owned()).collect()
 }
 
-async fn begin(config: &MdmConfig, group: &RaftGroup, founding: proto::Founding) -> Result<(), FoundError> {
-    group.bootstrap(config.first.clone()).await.map_err(DaemonError::from)?;
+async fn propose_bootstrap(
+    config: &MdmConfig,
+    group: &RaftGroup,
+    founding: proto::Founding,
+) -> Result<(), BootstrapError> {
+    group.bootstrap(config.initial_members.clone()).await.map_err(DaemonError::from)?;
     let mut leader = group.leader();
-    leader.wait_for(|view| view.leading).await.map_err(|_| FoundError::NoLeader)?;
+    leader.wait_for(|view| view.is_leader).await.map_err(|_| BootstrapError::NoLeader)?;
     let body = Body::BootstrapCluster(proto::BootstrapCluster {
         cluster_id: config.cluster.as_bytes().to_vec(),
         secret: rand::random::<[u8; 32]>().to_vec(),
@@ -120,7 +127,7 @@ async fn begin(config: &MdmConfig, group: &RaftGroup, founding: proto::Founding)
     });
     let outcome = group.propose(Command::internal(wall_ms(), body)).await?;
     match outcome.error() {
-        Some(error) => Err(FoundError::Refused(error.to_string())),
+        Some(error) => Err(BootstrapError::Refused(error.to_string())),
         None => Ok(()),
     }
 }

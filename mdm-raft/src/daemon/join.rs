@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use pflex_common::{
-    certificate::Part,
-    net::{Endpoint, Expected, TlsContext},
+    certificate::ProcessRole,
+    net::{Endpoint, ExpectedPeer, TlsContext},
 };
 use pflex_proto::{
     ids::StoreUuid,
@@ -19,7 +19,7 @@ use super::{DaemonError, MdmConfig};
 use crate::raft::{RaftGroup, StoreIdentity};
 
 /// The timeout for querying one MDM's member list.
-const ASK: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates the store, unless the cluster already has a member with this id.
 pub(super) async fn make_store(config: &MdmConfig, tls: &TlsContext) -> Result<(), DaemonError> {
@@ -28,7 +28,7 @@ pub(super) async fn make_store(config: &MdmConfig, tls: &TlsContext) -> Result<(
     if asked.into_iter().any(|is| is == Some(true)) {
         return Err(DaemonError::IdTaken { id: config.id, dir: config.dir.display().to_string() });
     }
-    let store = config.promised.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
+    let store = config.expected_store.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     RaftGroup::create_store(&config.dir, StoreIdentity { cluster: config.cluster, node: config.id, store })?;
     tracing::info!(mdm = %config.id, %store, "created an empty store; waiting to be added to the cluster");
     Ok(())
@@ -37,8 +37,8 @@ pub(super) async fn make_store(config: &MdmConfig, tls: &TlsContext) -> Result<(
 /// Returns whether the cluster has a member with this id, or `None` if `peer` cannot answer linearizably. A stale read
 /// would not do: a removed MDM still lists itself.
 async fn is_member(peer: &Endpoint, id: u64, tls: &TlsContext) -> Option<bool> {
-    let mut client = ClusterClient::new(peer.channel_to(Expected::part(Part::Mdm), tls));
+    let mut client = ClusterClient::new(peer.channel_to(ExpectedPeer::role(ProcessRole::Mdm), tls));
     let asked = client.status(ClusterStatusRequest { stale: false });
-    let status = tokio::time::timeout(ASK, asked).await.ok()?.ok()?.into_inner();
+    let status = tokio::time::timeout(QUERY_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
     Some(status.members.iter().any(|member| member.id == id))
 }

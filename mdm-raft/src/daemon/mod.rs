@@ -16,7 +16,7 @@ mod self_renewal;
 
 pub use crate::api::Limits;
 pub use config::{ConfigError, JoinFile, MdmConfig, MdmConfigFile, MemberFile};
-pub use found::{FIRST, FoundError, Founding, found};
+pub use found::{BootstrapError, FIRST, InitialCredentials, bootstrap_secured};
 pub use readdress::{NewAddress, ReaddressError, Readdressed, readdress};
 pub use recertify::recertify;
 pub use restore::{RestoreError, Restored, check_restore, check_restore_from_servers, restore, restore_from_servers};

@@ -7,7 +7,7 @@ use pflex_common::net::Endpoint;
 use pflex_proto::ids::MdmId;
 
 use super::MdmConfig;
-use crate::raft::{MdmNode, RaftGroup, StoppedStore, StoreError};
+use crate::raft::{MdmNode, OfflineStore, RaftGroup, StoreError};
 
 /// A member's new address, as given by the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,16 +68,16 @@ pub enum ReaddressError {
 ///
 /// See [`ReaddressError`]. Nothing was changed, unless writing the store failed.
 pub fn readdress(config: &MdmConfig, given: &[NewAddress], dry_run: bool) -> Result<Vec<Readdressed>, ReaddressError> {
-    let mut store = StoppedStore::open(&config.dir, config.cluster, config.id)?;
+    let mut store = OfflineStore::open(&config.dir, config.cluster, config.id)?;
     let before = store.members()?;
     if before.is_empty() {
         return Err(ReaddressError::NoMembers);
     }
     let mut after = before.clone();
     if given.is_empty() {
-        configured(config, &mut after);
+        apply_configured(config, &mut after);
     } else {
-        typed(given, &mut after)?;
+        apply_given(given, &mut after)?;
     }
     check(&before, &after)?;
     if !dry_run {
@@ -88,9 +88,9 @@ pub fn readdress(config: &MdmConfig, given: &[NewAddress], dry_run: bool) -> Res
 }
 
 /// Applies the configured addresses of this MDM, and of each initial member that still has its original store.
-fn configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MdmNode>) {
+fn apply_configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MdmNode>) {
     for (id, node) in members {
-        match config.first.get(id) {
+        match config.initial_members.get(id) {
             Some(listed) if listed.store == node.store => *node = listed.clone(),
             Some(_) | None => {}
         }
@@ -101,7 +101,7 @@ fn configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MdmNode>) {
     }
 }
 
-fn typed(given: &[NewAddress], members: &mut BTreeMap<MdmId, MdmNode>) -> Result<(), ReaddressError> {
+fn apply_given(given: &[NewAddress], members: &mut BTreeMap<MdmId, MdmNode>) -> Result<(), ReaddressError> {
     for new in given {
         let Some(node) = members.get_mut(&new.id) else {
             let members = members.keys().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -133,12 +133,13 @@ fn check(before: &BTreeMap<MdmId, MdmNode>, after: &BTreeMap<MdmId, MdmNode>) ->
 
 /// Warns if this MDM's address in the Raft membership differs from its configuration, which makes it unreachable for
 /// its peers.
-pub(super) async fn compare(config: &MdmConfig, group: &RaftGroup) {
+pub(super) async fn warn_on_address_mismatch(config: &MdmConfig, group: &RaftGroup) {
     let Some(known) = group.member(config.id).await else { return };
     let own = &config.addresses;
     // Members on one host may be recorded under a wildcard address, which means that host.
-    let leads_to =
-        |known: &str, own: &str| known.parse::<Endpoint>().is_ok_and(|known| known.on_this_host().to_string() == own);
+    let leads_to = |known: &str, own: &str| {
+        known.parse::<Endpoint>().is_ok_and(|known| known.wildcard_to_loopback().to_string() == own)
+    };
     if leads_to(&known.api_address, &own.api) && leads_to(&known.raft_address, &own.raft) {
         return;
     }

@@ -10,7 +10,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use pflex_common::{certificate::cluster_authorities, net::Endpoint};
+use pflex_common::{certificate::cluster_cas, net::Endpoint};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, LogTime, Revision, StoreUuid};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use uuid::Uuid;
@@ -21,8 +21,8 @@ use crate::{
     raft::{MdmNode, RaftGroup, StoreError, StoreIdentity},
     state::{
         RestoreError as StateError, RestoredState, State,
-        limits::MAX_AUTHORITIES,
-        model::{Authority, Generation},
+        limits::MAX_TRUSTED_CAS,
+        model::{CaGeneration, TrustedCa},
     },
 };
 
@@ -71,7 +71,7 @@ pub enum RestoreError {
     },
     /// The CA certificate belongs to another cluster.
     #[error("the CA certificate belongs to cluster {found}, but the configuration has {expected}")]
-    OtherAuthority {
+    ForeignCa {
         /// The certificate's cluster.
         found: ClusterId,
         /// The configured cluster.
@@ -160,16 +160,16 @@ pub fn check_restore_from_servers(config: &MdmConfig, certificates: Option<&str>
 }
 
 fn empty_state(config: &MdmConfig, certificates: Option<&str>) -> Result<RestoredState, RestoreError> {
-    let own = certificates.map(cluster_authorities).unwrap_or_default();
+    let own = certificates.map(cluster_cas).unwrap_or_default();
     if let Some((found, _)) = own.keys().find(|(cluster, _)| *cluster != config.cluster) {
-        return Err(RestoreError::OtherAuthority { found: *found, expected: config.cluster });
+        return Err(RestoreError::ForeignCa { found: *found, expected: config.cluster });
     }
     // Leave one slot free for the CA that the restored cluster creates.
-    let authorities = own.into_iter().rev().take(MAX_AUTHORITIES - 1).map(|((_, generation), certificate)| Authority {
-        generation: Generation(generation),
+    let authorities = own.into_iter().rev().take(MAX_TRUSTED_CAS - 1).map(|((_, generation), certificate)| TrustedCa {
+        generation: CaGeneration(generation),
         certificate,
-        between: String::new(),
-        made_at_ms: 0,
+        cross_signed: String::new(),
+        created_at_ms: 0,
         since: LogTime(0),
     });
     // Processes on other hosts are known only by their certificates, so without TLS they need an open cluster.

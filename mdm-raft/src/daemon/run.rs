@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use futures::future::BoxFuture;
 use pflex_common::{
     display::format_duration,
-    net::{ConnectionLimits, Endpoint, ListenError, TlsContext, incoming_within, listen},
+    net::{ConnectionLimits, Endpoint, ListenError, TlsContext, incoming_with_limits, listen},
     shutdown::Shutdown,
     telemetry::{
         self,
@@ -25,19 +25,19 @@ use crate::{
     api::{self, Api, MapFeed},
     liveness::Liveness,
     metrics,
-    raft::{GroupConfig, MembershipError, OpenError, RaftGroup, Standing, StoreError, StoreIdentity},
+    raft::{GroupConfig, MemberStatus, MembershipError, OpenError, RaftGroup, StoreError, StoreIdentity},
     upkeep,
 };
 
 /// The grace period for requests in flight at shutdown.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// HTTP/2 pings find a client that vanished without a FIN, and end its streams.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of streams per client connection; a process normally uses a handful.
 const MAX_STREAMS: u32 = 1_024;
 /// The health check fails after this long without contact to a quorum. An election takes up to 1.5 s.
-const QUORUM_HEARD: Duration = Duration::from_secs(3);
+const QUORUM_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The header size limit; a request has about a dozen short headers.
 const MAX_HEADER_BYTES: u32 = 16 << 10;
 
@@ -112,8 +112,8 @@ pub fn run(config: MdmConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<
 }
 
 async fn run_member(config: MdmConfig, tls: TlsContext, shutdown: Shutdown) -> Result<(), DaemonError> {
-    telemetry::describe(telemetry::INSTANCE, format!("mdm{}", config.id));
-    telemetry::describe(telemetry::CLUSTER, config.cluster);
+    telemetry::set_attribute(telemetry::INSTANCE, format!("mdm{}", config.id));
+    telemetry::set_attribute(telemetry::CLUSTER, config.cluster);
     let group = open(&config, &tls).await?;
     let served = serve(&config, &group, shutdown).await;
     group.shutdown().await;
@@ -147,8 +147,8 @@ async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonE
 async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Result<(), DaemonError> {
     let listener = listen("client API", &config.listen_api).await?;
     pflex_common::startup::announce_listening();
-    begin(config, group).await?;
-    readdress::compare(config, group).await;
+    bootstrap_if_needed(config, group).await?;
+    readdress::warn_on_address_mismatch(config, group).await;
 
     // Cancelled only after the leadership transfer, so that clients are served without a gap.
     let serving = Shutdown::new();
@@ -166,17 +166,17 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     );
     let routes = api::routes(&api).await?;
     tokio::spawn(self_renewal::run(config.clone(), api.clone(), serving.clone()));
-    let upkeep = upkeep::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
-    tokio::spawn(upkeep);
+    let reconciling = upkeep::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
+    tokio::spawn(reconciling);
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));
-    tokio::spawn(asks::ask(config.clone(), group.clone(), serving.clone()));
+    tokio::spawn(asks::request_membership(config.clone(), group.clone(), serving.clone()));
 
     let _published = metrics::publish(api.clone());
-    let connections = ConnectionLimits::of(config.limits.connections);
+    let connections = ConnectionLimits::new(config.limits.connections);
     let member = group.clone();
     let audit = api.clone();
-    let incoming = incoming_within(listener, connections, group.tls())
-        .telling(move |peer, why| audit.refused_connection(peer, why))
+    let incoming = incoming_with_limits(listener, connections, group.tls())
+        .reporting_handshake_failures(move |peer, why| audit.audit_denied_connection(peer, why))
         .with_pages(Pages::new(move || health(&member)));
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
@@ -198,7 +198,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     group.hand_over().await;
     serving.cancel();
     // Wait only briefly for requests in flight, so that an open client connection cannot block shutdown.
-    match tokio::time::timeout(DRAIN, &mut server).await {
+    match tokio::time::timeout(DRAIN_TIMEOUT, &mut server).await {
         Ok(ended) => ended.map_or(Ok(()), |served| Ok(served?)),
         Err(_) => {
             server.abort();
@@ -209,25 +209,25 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
 
 /// Answers `GET /health`: healthy if this MDM is a member and in contact with a quorum.
 fn health(group: &RaftGroup) -> Health {
-    let (standing, silence, failed) = (group.standing(), group.silence(), group.status().failed);
+    let (standing, silence, failed) = (group.member_status(), group.since_quorum_contact(), group.status().failed);
     let quorum = match &failed {
         Some(why) => format!("Raft has stopped: {why}"),
         None => format!("last contact with a quorum {} ago", format_duration(silence)),
     };
-    Health::default().check("membership", standing == Standing::Member, standing.text()).check(
+    Health::default().check("membership", standing == MemberStatus::Member, standing.text()).check(
         "quorum",
-        failed.is_none() && silence < QUORUM_HEARD,
+        failed.is_none() && silence < QUORUM_CONTACT_TIMEOUT,
         quorum,
     )
 }
 
 /// Bootstraps the Raft group if this MDM is responsible for that and it has not happened yet.
-async fn begin(config: &MdmConfig, group: &RaftGroup) -> Result<(), DaemonError> {
+async fn bootstrap_if_needed(config: &MdmConfig, group: &RaftGroup) -> Result<(), DaemonError> {
     if !config.bootstraps() || group.is_bootstrapped().await? {
         return Ok(());
     }
-    tracing::info!(cluster = %config.cluster, members = config.first.len(), "bootstrapping a new cluster");
-    match group.bootstrap(config.first.clone()).await {
+    tracing::info!(cluster = %config.cluster, members = config.initial_members.len(), "bootstrapping a new cluster");
+    match group.bootstrap(config.initial_members.clone()).await {
         Ok(()) => Ok(()),
         // Bootstrapped since the check above, for example by another start of the same member.
         Err(MembershipError::Refused { .. }) if group.is_bootstrapped().await? => Ok(()),

@@ -6,18 +6,18 @@
 use std::{path::Path, time::Duration};
 
 use pflex_common::{
-    certificate::{Leaf, Member, Part},
+    certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
     clock::wall_ms,
     durable::{self, DurableError},
     shutdown::Shutdown,
-    tls::{AUTHORITY, SERVER_CERTIFICATE, TlsError},
+    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE, TlsError},
 };
 
 use super::{
     MdmConfig,
     found::{now, own_hosts},
 };
-use crate::{api::Api, authority::PublicKey, raft::Standing};
+use crate::{api::Api, authority::PublicKey, raft::MemberStatus};
 
 /// The interval between validity checks, which bounds how soon a corrected clock is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -58,19 +58,19 @@ pub(super) async fn run(config: MdmConfig, api: Api, shutdown: Shutdown) {
 }
 
 fn renew_if_needed(config: &MdmConfig, api: &Api, dir: &Path) -> Result<(), SelfRenewalError> {
-    let member = Member { cluster: config.cluster, part: Part::Mdm, id: config.id.get() };
+    let member = ProcessIdentity { cluster: config.cluster, role: ProcessRole::Mdm, id: config.id.get() };
     let path = dir.join(SERVER_CERTIFICATE);
-    let leaf = durable::read_if_exists(&path)?.and_then(|chain| Leaf::from_pem(&chain));
+    let leaf = durable::read_if_exists(&path)?.and_then(|chain| LeafCertificate::from_pem(&chain));
     let Some(leaf) = leaf.filter(|leaf| leaf.member == Some(member) && !leaf.is_valid_at(wall_ms())) else {
         return Ok(());
     };
-    if api.group().standing() == Standing::Removed || api.look(|state| state.is_removed_mdm(config.id)) {
+    if api.group().member_status() == MemberStatus::Removed || api.read_local(|state| state.is_removed_mdm(config.id)) {
         return Err(SelfRenewalError::Removed);
     }
     let signer = api.signer().map_err(|_| SelfRenewalError::NoKey)?;
-    let key = PublicKey::of(&leaf.public_key).ok_or(SelfRenewalError::UnsupportedKey)?;
+    let key = PublicKey::from_bytes(&leaf.public_key).ok_or(SelfRenewalError::UnsupportedKey)?;
     let chain = signer.sign(&key, member, &[own_hosts(config), leaf.hosts].concat(), now())?;
-    add_newer_authorities(dir, &api.trusted())?;
+    add_newer_cas(dir, &api.trusted_cas())?;
     durable::replace_private(&path, chain.as_bytes())?;
     api.group().tls().reload(dir)?;
     tracing::warn!("this MDM's certificate was expired or not valid yet by this host's clock; it signed a new one");
@@ -78,8 +78,8 @@ fn renew_if_needed(config: &MdmConfig, api: &Api, dir: &Path) -> Result<(), Self
 }
 
 /// Adds newer CAs to the trust file. It only appends, so that a stale state cannot bring back a dropped CA.
-fn add_newer_authorities(dir: &Path, trusted: &str) -> Result<(), DurableError> {
-    let path = dir.join(AUTHORITY);
+fn add_newer_cas(dir: &Path, trusted: &str) -> Result<(), DurableError> {
+    let path = dir.join(CA_CERTIFICATE);
     let present = durable::read_if_exists(&path)?.unwrap_or_default();
     if trusted.len() > present.len() && trusted.as_bytes().starts_with(&present) {
         durable::replace_private(&path, trusted.as_bytes())?;

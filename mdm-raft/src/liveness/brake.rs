@@ -16,46 +16,46 @@ use std::{
 use pflex_proto::ids::SdsId;
 
 /// A leader that cannot transfer leadership within this time acts on its own findings.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks the SDSs that recently stopped sending heartbeats. The state is reset with each leadership.
 #[derive(Debug, Default)]
-pub(super) struct Brake {
+pub(super) struct MassFailureGuard {
     silent: BTreeMap<SdsId, Instant>,
     /// When the guard started holding verdicts.
-    held: Option<Instant>,
+    held_since: Option<Instant>,
 }
 
 /// The guard's decision on timed-out SDSs that no previous leader held back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Belief {
+pub(super) enum GuardDecision {
     /// Declare them down.
-    Lost,
+    DeclareDown,
     /// The hold starts with this scan: leadership should be transferred.
-    DoubtedNow,
+    StartHold,
     /// The hold continues.
-    Doubted,
+    KeepHolding,
 }
 
 /// The size of a suspected mass failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct TooMany {
+pub(crate) struct MassFailure {
     /// SDSs that went silent within one timeout.
     pub(crate) silent: usize,
     /// SDSs that were alive before.
-    pub(crate) of: usize,
+    pub(crate) total: usize,
 }
 
-impl Brake {
+impl MassFailureGuard {
     /// Returns `Some` if the `silent` SDSs, plus those that timed out within the last `timeout`, are more than half of
     /// those that were alive before. `alive` lists the SDSs that the state considers alive.
-    pub(super) fn look(
+    pub(super) fn detect(
         &mut self,
         now: Instant,
         timeout: Duration,
         silent: &BTreeSet<SdsId>,
         alive: &BTreeSet<SdsId>,
-    ) -> Option<TooMany> {
+    ) -> Option<MassFailure> {
         // Drop servers that came back. Those that this leader declared down count until `timeout` has passed.
         self.silent.retain(|sds, since| {
             silent.contains(sds) || (!alive.contains(sds) && now.saturating_duration_since(*since) < timeout)
@@ -63,24 +63,24 @@ impl Brake {
         for sds in silent {
             self.silent.entry(*sds).or_insert(now);
         }
-        let of = alive.iter().chain(self.silent.keys()).collect::<BTreeSet<_>>().len();
+        let total = alive.iter().chain(self.silent.keys()).collect::<BTreeSet<_>>().len();
         let losing = self.silent.len();
-        let too_many = (losing * 2 > of).then_some(TooMany { silent: losing, of });
+        let too_many = (losing * 2 > total).then_some(MassFailure { silent: losing, total });
         if too_many.is_none() {
-            self.held = None;
+            self.held_since = None;
         }
         too_many
     }
 
     /// Decides what to do with timed-out SDSs after the last scan found a mass failure.
-    pub(super) fn doubt(&mut self, now: Instant) -> Belief {
-        match self.held {
+    pub(super) fn decide(&mut self, now: Instant) -> GuardDecision {
+        match self.held_since {
             None => {
-                self.held = Some(now);
-                Belief::DoubtedNow
+                self.held_since = Some(now);
+                GuardDecision::StartHold
             }
-            Some(since) if now.saturating_duration_since(since) < HAND_OVER_PATIENCE => Belief::Doubted,
-            Some(_) => Belief::Lost,
+            Some(since) if now.saturating_duration_since(since) < TRANSFER_TIMEOUT => GuardDecision::KeepHolding,
+            Some(_) => GuardDecision::DeclareDown,
         }
     }
 }
@@ -96,26 +96,29 @@ mod tests {
     }
 
     #[test]
-    fn half_may_go_and_more_may_not() {
+    fn the_guard_trips_only_above_half_of_the_servers() {
         let now = Instant::now();
-        let mut brake = Brake::default();
-        assert_eq!(brake.look(now, TIMEOUT, &ids([]), &ids(1..=4)), None);
-        assert_eq!(brake.look(now, TIMEOUT, &ids([1, 2]), &ids(1..=4)), None);
-        assert_eq!(brake.look(now, TIMEOUT, &ids([1, 2, 3]), &ids(1..=4)), Some(TooMany { silent: 3, of: 4 }));
-        assert_eq!(brake.look(now, TIMEOUT, &ids([1]), &ids(1..=4)), None, "2 and 3 are heard again");
+        let mut guard = MassFailureGuard::default();
+        assert_eq!(guard.detect(now, TIMEOUT, &ids([]), &ids(1..=4)), None);
+        assert_eq!(guard.detect(now, TIMEOUT, &ids([1, 2]), &ids(1..=4)), None);
+        assert_eq!(guard.detect(now, TIMEOUT, &ids([1, 2, 3]), &ids(1..=4)), Some(MassFailure { silent: 3, total: 4 }));
+        assert_eq!(guard.detect(now, TIMEOUT, &ids([1]), &ids(1..=4)), None, "2 and 3 are heard again");
     }
 
     #[test]
-    fn those_lost_one_after_the_other_within_a_timeout_count_together() {
+    fn failures_within_one_timeout_count_together() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut brake = Brake::default();
-        assert_eq!(brake.look(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
+        let mut guard = MassFailureGuard::default();
+        assert_eq!(guard.detect(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
         // SDS 1 has been declared down; now SDS 2 goes silent.
-        assert_eq!(brake.look(at(1_000), TIMEOUT, &ids([2]), &ids([2, 3])), Some(TooMany { silent: 2, of: 3 }));
+        assert_eq!(
+            guard.detect(at(1_000), TIMEOUT, &ids([2]), &ids([2, 3])),
+            Some(MassFailure { silent: 2, total: 3 })
+        );
         // A much later failure is independent, so SDS 1 does not count.
-        let mut brake = Brake::default();
-        assert_eq!(brake.look(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
-        assert_eq!(brake.look(at(9_000), TIMEOUT, &ids([2]), &ids([2, 3])), None);
+        let mut guard = MassFailureGuard::default();
+        assert_eq!(guard.detect(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
+        assert_eq!(guard.detect(at(9_000), TIMEOUT, &ids([2]), &ids([2, 3])), None);
     }
 }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 /// Number of reports considered, so that a delayed one has no effect.
 const SAMPLES: usize = 3;
 /// Hysteresis: a warning clears once the skew is within this many quarters of the tolerance.
-const RIGHT_AGAIN_QUARTERS: u64 = 3;
+const CLEAR_THRESHOLD_QUARTERS: u64 = 3;
 
 /// The apparent skew of a component's latest reports, in milliseconds; positive if ahead of the leader.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct ClockSamples(VecDeque<i64>);
 
 impl ClockSamples {
     /// Records a report stamped `theirs` that arrived when the leader's clock showed `ours`.
-    pub(super) fn note(&mut self, theirs: u64, ours: u64) {
+    pub(super) fn record(&mut self, theirs: u64, ours: u64) {
         let ahead = i128::from(theirs) - i128::from(ours);
         if self.0.len() == SAMPLES {
             self.0.pop_front();
@@ -29,7 +29,7 @@ impl ClockSamples {
 
     /// Compares the skew with the last recorded value, `known`. Returns `Some(Some(ms))` for a new skew, `Some(None)`
     /// if the clock is correct again, and `None` if nothing changed. A tolerance of 0 disables the check.
-    pub(super) fn judge(&self, tolerance_ms: u64, known: Option<i64>) -> Option<Option<i64>> {
+    pub(super) fn skew_change(&self, tolerance_ms: u64, known: Option<i64>) -> Option<Option<i64>> {
         if tolerance_ms == 0 {
             return known.map(|_| None);
         }
@@ -40,7 +40,7 @@ impl ClockSamples {
             let said_already = known.is_some_and(|known| known.signum() == ahead.signum());
             return (!said_already).then_some(Some(ahead));
         }
-        let right = beyond <= tolerance_ms.saturating_mul(RIGHT_AGAIN_QUARTERS) / 4 && self.0.len() == SAMPLES;
+        let right = beyond <= tolerance_ms.saturating_mul(CLEAR_THRESHOLD_QUARTERS) / 4 && self.0.len() == SAMPLES;
         (right && known.is_some()).then_some(None)
     }
 }
@@ -53,11 +53,11 @@ mod tests {
     const NOW: u64 = 1_700_000_000_000;
 
     /// Feeds in the reports in order and returns the result after each.
-    fn told(reports: &[i64]) -> Vec<Option<Option<i64>>> {
+    fn skew_changes(reports: &[i64]) -> Vec<Option<Option<i64>>> {
         let (mut samples, mut known) = (ClockSamples::default(), None);
         let say = |ahead: &i64| {
-            samples.note(NOW.checked_add_signed(*ahead).unwrap(), NOW);
-            let said = samples.judge(TOLERANCE, known);
+            samples.record(NOW.checked_add_signed(*ahead).unwrap(), NOW);
+            let said = samples.skew_change(TOLERANCE, known);
             known = said.unwrap_or(known);
             said
         };
@@ -65,33 +65,36 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_ahead_is_told_of_at_once_and_once() {
+    fn a_clock_that_is_ahead_is_reported_immediately_and_once() {
         let ahead = Some(Some(5_000));
-        assert_eq!(told(&[0, 5_000, 5_100, 5_200]), [None, ahead, None, None]);
-        assert_eq!(told(&[3_600_000])[0], Some(Some(3_600_000)));
-        assert_eq!(told(&[2_000, 1_999, -2_000, 0]), [None; 4], "within the tolerance");
+        assert_eq!(skew_changes(&[0, 5_000, 5_100, 5_200]), [None, ahead, None, None]);
+        assert_eq!(skew_changes(&[3_600_000])[0], Some(Some(3_600_000)));
+        assert_eq!(skew_changes(&[2_000, 1_999, -2_000, 0]), [None; 4], "within the tolerance");
     }
 
     #[test]
-    fn a_clock_that_is_behind_is_told_of_when_no_delay_can_be_why() {
-        assert_eq!(told(&[-9_000, 0, -9_000, -9_000, 0]), [None; 5], "single reports were late");
-        assert_eq!(told(&[-9_000, -9_500, -8_999, -9_000]), [None, None, Some(Some(-8_999)), None]);
+    fn a_clock_that_is_behind_is_reported_once_delay_is_ruled_out() {
+        assert_eq!(skew_changes(&[-9_000, 0, -9_000, -9_000, 0]), [None; 5], "single reports were late");
+        assert_eq!(skew_changes(&[-9_000, -9_500, -8_999, -9_000]), [None, None, Some(Some(-8_999)), None]);
     }
 
     #[test]
-    fn a_clock_that_was_set_right_is_told_of_after_three_reports_and_not_at_the_edge() {
+    fn a_skew_warning_clears_after_three_reports_with_hysteresis() {
         let (ahead, right) = (Some(Some(9_000)), Some(None));
-        assert_eq!(told(&[9_000, 10, 10, 10, 10]), [ahead, None, None, right, None]);
-        assert_eq!(told(&[9_000, 1_600, 1_900, 1_501, 1_500, 1_500]), [ahead, None, None, None, None, None]);
-        assert_eq!(told(&[9_000, 0, 0, -9_000, -9_000, -9_000]), [ahead, None, None, right, None, Some(Some(-9_000))]);
+        assert_eq!(skew_changes(&[9_000, 10, 10, 10, 10]), [ahead, None, None, right, None]);
+        assert_eq!(skew_changes(&[9_000, 1_600, 1_900, 1_501, 1_500, 1_500]), [ahead, None, None, None, None, None]);
+        assert_eq!(
+            skew_changes(&[9_000, 0, 0, -9_000, -9_000, -9_000]),
+            [ahead, None, None, right, None, Some(Some(-9_000))]
+        );
     }
 
     #[test]
-    fn without_a_tolerance_all_are_right() {
+    fn no_skew_is_reported_without_a_tolerance() {
         let mut samples = ClockSamples::default();
-        samples.note(u64::MAX, 0);
-        assert_eq!(samples.judge(0, None), None);
-        assert_eq!(samples.judge(0, Some(7)), Some(None));
-        assert_eq!(samples.judge(u64::MAX, Some(7)), None);
+        samples.record(u64::MAX, 0);
+        assert_eq!(samples.skew_change(0, None), None);
+        assert_eq!(samples.skew_change(0, Some(7)), Some(None));
+        assert_eq!(samples.skew_change(u64::MAX, Some(7)), None);
     }
 }

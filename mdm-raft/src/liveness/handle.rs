@@ -16,12 +16,12 @@ use pflex_proto::{
 use tokio::sync::watch;
 
 use super::{
-    device::{HeardScrub, Refused, Resync},
-    slow::Disk,
-    tracker::{Findings, Heard, Known, Lives, Thresholds, Tracker},
+    device::{NoSpaceReplicas, ReportedScrub, Resync},
+    slow::DiskLatency,
+    tracker::{ParsedHeartbeat, ProcessStatus, RegisteredSds, ScanResult, Thresholds, Tracker},
 };
 use crate::state::{
-    DeviceFacts, State,
+    DeviceReports, State,
     model::{DeviceFaults, Settings},
 };
 
@@ -36,19 +36,19 @@ pub struct Liveness(Arc<Inner>);
 struct Inner {
     tracker: Mutex<Tracker>,
     /// The last usage count of each device. Not cleared by a reset, which may come after a server has sent its count.
-    counts: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
+    usage: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
     next_stream: AtomicU64,
     /// Incremented on every heartbeat, which may confirm a map revision.
-    beats: watch::Sender<u64>,
+    heartbeats: watch::Sender<u64>,
 }
 
 impl Default for Liveness {
     fn default() -> Self {
         Self(Arc::new(Inner {
             tracker: Mutex::default(),
-            counts: Mutex::default(),
+            usage: Mutex::default(),
             next_stream: AtomicU64::new(1),
-            beats: watch::channel(0).0,
+            heartbeats: watch::channel(0).0,
         }))
     }
 }
@@ -58,27 +58,27 @@ impl Liveness {
         StreamId(self.0.next_stream.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(crate) fn beat(&self, stream: StreamId, heard: &Heard) {
-        self.tracker().beat(Instant::now(), stream, heard);
-        self.0.beats.send_modify(|count| *count += 1);
+    pub(crate) fn record_heartbeat(&self, stream: StreamId, heard: &ParsedHeartbeat) {
+        self.tracker().record_heartbeat(Instant::now(), stream, heard);
+        self.0.heartbeats.send_modify(|count| *count += 1);
     }
 
     pub(crate) fn stream_opened(&self, sds: SdsId) {
         self.tracker().stream_opened(Instant::now(), sds);
     }
 
-    /// See [`Tracker::streams_without_beats`].
-    pub(crate) fn streams_without_beats(&self) -> Vec<SdsId> {
-        self.tracker().streams_without_beats(Instant::now())
+    /// See [`Tracker::streams_without_heartbeats`].
+    pub(crate) fn streams_without_heartbeats(&self) -> Vec<SdsId> {
+        self.tracker().streams_without_heartbeats(Instant::now())
     }
 
     pub(crate) fn stream_ended(&self, sds: SdsId, stream: StreamId) {
         self.tracker().stream_ended(Instant::now(), sds, stream);
     }
 
-    /// See [`Tracker::left`].
-    pub(crate) fn left(&self, sds: SdsId, process: ProcessId) {
-        self.tracker().left(Instant::now(), sds, process);
+    /// See [`Tracker::record_shutdown`].
+    pub(crate) fn record_shutdown(&self, sds: SdsId, process: ProcessId) {
+        self.tracker().record_shutdown(Instant::now(), sds, process);
     }
 
     /// Returns the newest map revision that this SDS process has reported as applied.
@@ -88,7 +88,7 @@ impl Liveness {
 
     /// Returns the names of the live SDSs that have not yet confirmed that they verify tokens with secret generation
     /// `key`.
-    pub(crate) fn without_key(&self, state: &State, key: KeyId) -> Vec<String> {
+    pub(crate) fn servers_without_key(&self, state: &State, key: KeyId) -> Vec<String> {
         let tracker = self.tracker();
         let lacks = |sds, process| tracker.newest_key(sds, process).is_none_or(|newest| newest < key);
         state.live_sds().filter(|(sds, process)| lacks(sds.id, *process)).map(|(sds, _)| sds.name.clone()).collect()
@@ -100,8 +100,13 @@ impl Liveness {
     }
 
     /// Returns whether a registered SDS process is alive, dead or not yet known.
-    pub(crate) fn lives(&self, settings: &Settings, sds: SdsId, process: ProcessId) -> Lives {
-        self.tracker().lives(Instant::now(), sds, process, Thresholds::of(settings).silence)
+    pub(crate) fn process_status(&self, settings: &Settings, sds: SdsId, process: ProcessId) -> ProcessStatus {
+        self.tracker().process_status(
+            Instant::now(),
+            sds,
+            process,
+            Thresholds::from_settings(settings).heartbeat_timeout,
+        )
     }
 
     /// Returns each device's resync progress as primary, from the latest heartbeats.
@@ -109,22 +114,22 @@ impl Liveness {
         self.tracker().resync(Instant::now())
     }
 
-    /// See [`Tracker::no_room`].
-    pub(crate) fn no_room(&self) -> Refused {
-        self.tracker().no_room(Instant::now())
+    /// See [`Tracker::no_space`].
+    pub(crate) fn no_space(&self) -> NoSpaceReplicas {
+        self.tracker().no_space(Instant::now())
     }
 
     /// The inputs of the capacity model.
-    pub(crate) fn device_facts(&self) -> DeviceFacts {
-        let rooms = self.tracker().rooms(Instant::now());
-        DeviceFacts { rooms, counts: self.counts().clone() }
+    pub(crate) fn device_facts(&self) -> DeviceReports {
+        let spaces = self.tracker().free_space(Instant::now());
+        DeviceReports { spaces, counts: self.usage().clone() }
     }
 
     /// Keeps the usage count of a device, if it comes from the device's own server.
-    pub(crate) fn note_count(&self, state: &State, sds: SdsId, count: DeviceCensus) {
+    pub(crate) fn record_usage(&self, state: &State, sds: SdsId, count: DeviceCensus) {
         let id = DeviceId(count.device_id);
         if state.device(id).is_some_and(|device| device.sds == sds) {
-            let mut counts = self.counts();
+            let mut counts = self.usage();
             if counts.insert(id, Arc::new(count)).is_none() && counts.len() > state.all_devices().len() {
                 counts.retain(|id, _| state.device(*id).is_some());
             }
@@ -136,18 +141,18 @@ impl Liveness {
         self.tracker().journals()
     }
 
-    pub(crate) fn disks(&self) -> BTreeMap<DeviceId, Disk> {
+    pub(crate) fn disks(&self) -> BTreeMap<DeviceId, DiskLatency> {
         self.tracker().disks()
     }
 
     /// Returns each device's disk fault counters and scrub progress, from the latest heartbeats.
-    pub(crate) fn faults(&self) -> BTreeMap<DeviceId, (DeviceFaults, HeardScrub)> {
+    pub(crate) fn faults(&self) -> BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)> {
         self.tracker().faults(Instant::now())
     }
 
     /// Returns a receiver that is notified of every heartbeat.
-    pub(crate) fn beats(&self) -> watch::Receiver<u64> {
-        self.0.beats.subscribe()
+    pub(crate) fn subscribe_heartbeats(&self) -> watch::Receiver<u64> {
+        self.0.heartbeats.subscribe()
     }
 
     pub(crate) fn reset(&self) {
@@ -158,16 +163,16 @@ impl Liveness {
         self.tracker().to_probe()
     }
 
-    pub(crate) fn refused(&self, sds: SdsId, process: ProcessId) {
-        self.tracker().refused(sds, process);
+    pub(crate) fn record_connection_refused(&self, sds: SdsId, process: ProcessId) {
+        self.tracker().record_connection_refused(sds, process);
     }
 
-    pub(crate) fn findings(&self, known: &[Known], thresholds: &Thresholds, second_look: bool) -> Findings {
-        self.tracker().findings(Instant::now(), known, thresholds, second_look)
+    pub(crate) fn scan(&self, known: &[RegisteredSds], thresholds: &Thresholds, is_confirming: bool) -> ScanResult {
+        self.tracker().scan(Instant::now(), known, thresholds, is_confirming)
     }
 
-    fn counts(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Arc<DeviceCensus>>> {
-        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn usage(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Arc<DeviceCensus>>> {
+        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn tracker(&self) -> MutexGuard<'_, Tracker> {

@@ -20,8 +20,8 @@ pub(crate) mod tracker;
 pub use handle::Liveness;
 pub use reports::Reports;
 
-pub(crate) use device::{HeardDevice, HeardScrub, Refused, Resync};
+pub(crate) use device::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
 pub(crate) use handle::StreamId;
 pub(crate) use reports::MAX_METRICS;
 pub(crate) use stall::{Condition, Stall};
-pub(crate) use tracker::{Heard, Lives};
+pub(crate) use tracker::{ParsedHeartbeat, ProcessStatus};

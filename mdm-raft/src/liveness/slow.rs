@@ -12,19 +12,19 @@ use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 /// Consecutive windows needed to raise or clear a finding.
 const STRIKES: i8 = 3;
 /// A finding expires after this many consecutive windows in which the disk or its peers were too idle to compare.
-const FORGOTTEN: u16 = 60;
+const EXPIRY_WINDOWS: u16 = 60;
 /// Minimum number of operations for a window to count.
-const LEAST_IOS: u64 = 20;
+const MIN_IOS: u64 = 20;
 /// Minimum number of other disks to compare with.
-const LEAST_PEERS: usize = 2;
+const MIN_PEERS: usize = 2;
 /// A disk is slow if its mean latency is at least this multiple of the median of its peers' means.
 const FACTOR: u64 = 5;
 /// A mean latency below this is never slow, because a disk of another make may simply be much faster.
-const LEAST_US: u64 = 5_000;
+const MIN_SLOW_US: u64 = 5_000;
 
 /// A disk's latency counters from its last heartbeat.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Disk {
+pub(crate) struct DiskLatency {
     pub(super) incarnation: Incarnation,
     /// Operations completed since the SDS process started.
     pub(super) ios: u64,
@@ -34,58 +34,58 @@ pub(crate) struct Disk {
 
 /// A disk as recorded in the replicated state.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Placed {
+pub(crate) struct RecordedDisk {
     pub(crate) pool: PoolId,
     /// The disk is already marked slow.
     pub(crate) slow: bool,
 }
 
 /// A change for one disk: the reason why it is slow, or `None` if it has recovered.
-pub(crate) type Finding = (DeviceId, Option<String>);
+pub(crate) type SlowDiskChange = (DeviceId, Option<String>);
 
 #[derive(Debug)]
-struct Seen {
-    at: Disk,
+struct DiskHistory {
+    counters: DiskLatency,
     /// Consecutive slow windows if positive, consecutive normal windows if negative.
     strikes: i8,
     /// Windows since the disk was last compared.
-    unjudged: u16,
+    idle_windows: u16,
 }
 
 /// The leader's per-disk window history. A new leader starts from scratch.
 #[derive(Debug, Default)]
-pub(crate) struct Slowness {
-    seen: BTreeMap<DeviceId, Seen>,
+pub(crate) struct SlowDiskDetector {
+    history: BTreeMap<DeviceId, DiskHistory>,
 }
 
-impl Slowness {
+impl SlowDiskDetector {
     /// Closes a window and returns the disks that became slow or recovered.
-    pub(crate) fn look(
+    pub(crate) fn close_window(
         &mut self,
-        disks: &BTreeMap<DeviceId, Disk>,
-        placed: &BTreeMap<DeviceId, Placed>,
-    ) -> Vec<Finding> {
-        self.seen.retain(|id, _| disks.contains_key(id));
+        disks: &BTreeMap<DeviceId, DiskLatency>,
+        placed: &BTreeMap<DeviceId, RecordedDisk>,
+    ) -> Vec<SlowDiskChange> {
+        self.history.retain(|id, _| disks.contains_key(id));
         let mut means: BTreeMap<PoolId, Vec<(DeviceId, u64)>> = BTreeMap::new();
         for (id, disk) in disks {
-            let Some(Placed { pool, .. }) = placed.get(id) else { continue };
-            let seen = self.seen.entry(*id).or_insert(Seen { at: *disk, strikes: 0, unjudged: 0 });
-            let same_life = seen.at.incarnation == disk.incarnation && disk.ios >= seen.at.ios;
-            let ios = disk.ios.saturating_sub(seen.at.ios);
-            if same_life && ios >= LEAST_IOS {
-                means.entry(*pool).or_default().push((*id, disk.us.saturating_sub(seen.at.us) / ios));
+            let Some(RecordedDisk { pool, .. }) = placed.get(id) else { continue };
+            let seen = self.history.entry(*id).or_insert(DiskHistory { counters: *disk, strikes: 0, idle_windows: 0 });
+            let same_incarnation = seen.counters.incarnation == disk.incarnation && disk.ios >= seen.counters.ios;
+            let ios = disk.ios.saturating_sub(seen.counters.ios);
+            if same_incarnation && ios >= MIN_IOS {
+                means.entry(*pool).or_default().push((*id, disk.us.saturating_sub(seen.counters.us) / ios));
             }
-            seen.at = *disk;
-            seen.unjudged = seen.unjudged.saturating_add(1);
+            seen.counters = *disk;
+            seen.idle_windows = seen.idle_windows.saturating_add(1);
         }
         let mut findings = Vec::new();
-        for of_pool in means.values().filter(|of_pool| of_pool.len() > LEAST_PEERS) {
+        for of_pool in means.values().filter(|of_pool| of_pool.len() > MIN_PEERS) {
             for (id, mean) in of_pool {
                 let peers = median(of_pool.iter().filter(|(peer, _)| peer != id).map(|(_, mean)| *mean));
-                let slow = *mean >= LEAST_US && *mean >= peers.saturating_mul(FACTOR);
+                let slow = *mean >= MIN_SLOW_US && *mean >= peers.saturating_mul(FACTOR);
                 let known = placed.get(id).is_some_and(|placed| placed.slow);
-                let Some(seen) = self.seen.get_mut(id) else { continue };
-                seen.unjudged = 0;
+                let Some(seen) = self.history.get_mut(id) else { continue };
+                seen.idle_windows = 0;
                 seen.strikes = match (slow, seen.strikes) {
                     (true, strikes) => strikes.max(0).saturating_add(1),
                     (false, strikes) => strikes.min(0).saturating_sub(1),
@@ -99,9 +99,9 @@ impl Slowness {
             }
         }
         // Expire the findings of idle disks: they delay no IO, and their old latency is outdated.
-        for (id, seen) in &mut self.seen {
-            if seen.unjudged >= FORGOTTEN && placed.get(id).is_some_and(|placed| placed.slow) {
-                (seen.strikes, seen.unjudged) = (0, 0);
+        for (id, seen) in &mut self.history {
+            if seen.idle_windows >= EXPIRY_WINDOWS && placed.get(id).is_some_and(|placed| placed.slow) {
+                (seen.strikes, seen.idle_windows) = (0, 0);
                 findings.push((*id, None));
             }
         }
@@ -125,30 +125,30 @@ mod tests {
 
     /// A test pool with disks 1 to n.
     struct Pool {
-        slowness: Slowness,
-        disks: BTreeMap<DeviceId, Disk>,
-        placed: BTreeMap<DeviceId, Placed>,
+        detector: SlowDiskDetector,
+        disks: BTreeMap<DeviceId, DiskLatency>,
+        placed: BTreeMap<DeviceId, RecordedDisk>,
     }
 
     impl Pool {
-        fn of(n: u32) -> Self {
+        fn with_disks(n: u32) -> Self {
             let ids = (1..=n).map(DeviceId);
-            let disk = Disk { incarnation: Incarnation(1), ios: 0, us: 0 };
+            let disk = DiskLatency { incarnation: Incarnation(1), ios: 0, us: 0 };
             let mut pool = Self {
-                slowness: Slowness::default(),
+                detector: SlowDiskDetector::default(),
                 disks: ids.clone().map(|id| (id, disk)).collect(),
-                placed: ids.map(|id| (id, Placed { pool: PoolId(1), slow: false })).collect(),
+                placed: ids.map(|id| (id, RecordedDisk { pool: PoolId(1), slow: false })).collect(),
             };
             assert_eq!(pool.window(&[]), []);
             pool
         }
 
         /// Runs one window in which each disk has the given operation count and mean latency in microseconds.
-        fn window(&mut self, means: &[(u64, u64)]) -> Vec<Finding> {
+        fn window(&mut self, means: &[(u64, u64)]) -> Vec<SlowDiskChange> {
             for (disk, (ios, us)) in self.disks.values_mut().zip(means) {
                 (disk.ios, disk.us) = (disk.ios + ios, disk.us + ios * us);
             }
-            let findings = self.slowness.look(&self.disks, &self.placed);
+            let findings = self.detector.close_window(&self.disks, &self.placed);
             for (id, why) in &findings {
                 self.placed.get_mut(id).unwrap().slow = why.is_some();
             }
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_disk_much_slower_than_its_peers_for_three_windows_is_found_and_so_is_its_end() {
-        let mut pool = Pool::of(4);
+        let mut pool = Pool::with_disks(4);
         let (slow, well) = ([(100, 800), (100, 900), (30, 25_000), (100, 700)], [(100, 900); 4]);
         for _ in 0..2 {
             assert_eq!(pool.window(&slow), []);
@@ -176,34 +176,34 @@ mod tests {
 
     #[test]
     fn a_slow_disk_that_is_not_used_any_more_is_not_slow_for_ever() {
-        let mut pool = Pool::of(4);
+        let mut pool = Pool::with_disks(4);
         let slow = [(100, 800), (100, 900), (30, 25_000), (100, 700)];
         let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
         assert_eq!(found.len(), 1);
         let idle = [(100, 800), (100, 900), (2, 25_000), (100, 700)];
-        assert!((1..FORGOTTEN).all(|_| pool.window(&idle).is_empty()));
+        assert!((1..EXPIRY_WINDOWS).all(|_| pool.window(&idle).is_empty()));
         assert_eq!(pool.window(&idle), [(DeviceId(3), None)], "ten minutes of nothing");
         // The whole pool is idle.
         let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
         assert_eq!(found.len(), 1, "found anew");
-        assert_eq!((0..FORGOTTEN).flat_map(|_| pool.window(&[])).collect::<Vec<_>>(), [(DeviceId(3), None)]);
+        assert_eq!((0..EXPIRY_WINDOWS).flat_map(|_| pool.window(&[])).collect::<Vec<_>>(), [(DeviceId(3), None)]);
     }
 
     #[test]
-    fn nothing_is_said_of_slow_pools_idle_disks_few_peers_and_new_lives() {
+    fn slow_pools_idle_disks_few_peers_and_new_incarnations_raise_no_finding() {
         let alike = [(100, 25_000); 4];
         let fast = [(100, 100), (100, 110), (100, 4_000), (100, 90)];
         let idle = [(100, 800), (100, 900), (19, 90_000), (100, 700)];
         for means in [alike, fast, idle] {
-            let mut pool = Pool::of(4);
+            let mut pool = Pool::with_disks(4);
             assert!((0..9).all(|_| pool.window(&means).is_empty()), "{means:?}");
         }
-        let mut two = Pool::of(2);
+        let mut two = Pool::with_disks(2);
         assert!((0..9).all(|_| two.window(&[(100, 500), (100, 90_000)]).is_empty()), "which of them is it?");
-        let mut pool = Pool::of(4);
+        let mut pool = Pool::with_disks(4);
         for life in 2..9 {
             let disk = pool.disks.get_mut(&DeviceId(3)).unwrap();
-            *disk = Disk { incarnation: Incarnation(life), ios: 0, us: 0 };
+            *disk = DiskLatency { incarnation: Incarnation(life), ios: 0, us: 0 };
             let slow = [(100, 800), (100, 900), (30, 90_000), (100, 700)];
             assert_eq!(pool.window(&slow), [], "its counters began anew");
         }

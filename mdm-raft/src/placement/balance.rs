@@ -9,134 +9,134 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::DeviceId;
 
-use super::{Copies, count};
+use super::{ReplicaSet, count};
 
 /// One primary role in fixed point: divisible by every replica count from one to five.
-const LEAD: u32 = 60;
+const PRIMARY_UNIT: u32 = 60;
 
 /// Plans primary changes, as (PG index, new primary), that bring devices to their shares. Each PG lists its current
-/// primary first, then the replicas eligible to take over. Plans about `most` changes; call again for the rest.
+/// primary first, then the replicas eligible to take over. Plans about `max_moves` changes; call again for the rest.
 ///
 /// Returns nothing while every device is within one of its share and none that is owed a primary role has zero. A
 /// tighter bound would move primaries whenever a replica comes or goes.
-pub fn even_leads(groups: &[Copies], most: usize) -> Vec<(usize, DeviceId)> {
-    let mut after = groups.to_vec();
-    let mut leads = Leads::present(&after);
-    if !leads.is_uneven() {
+pub fn balance_primaries(replica_sets: &[ReplicaSet], max_moves: usize) -> Vec<(usize, DeviceId)> {
+    let mut after = replica_sets.to_vec();
+    let mut shares = PrimaryShares::from_current(&after);
+    if !shares.is_uneven() {
         return Vec::new();
     }
     // Apply only whole paths: each brings one device closer to its share and none further from it.
     let mut changed: BTreeSet<usize> = BTreeSet::new();
-    while changed.len() < most {
-        let Some(path) = leads.next_path(&after).filter(|path| !path.is_empty()) else { break };
+    while changed.len() < max_moves {
+        let Some(path) = shares.next_path(&after).filter(|path| !path.is_empty()) else { break };
         for (group, device) in path {
-            leads.give(&mut after, group, device);
+            shares.assign(&mut after, group, device);
             changed.insert(group);
         }
     }
-    let moved = |at: usize| (after[at].first() != groups[at].first()).then_some((at, *after[at].first()?));
+    let moved = |at: usize| (after[at].first() != replica_sets[at].first()).then_some((at, *after[at].first()?));
     changed.into_iter().filter_map(moved).collect()
 }
 
 /// Reorders each PG's replicas so that the primary comes first and every device gets its share of primary roles.
-pub(super) fn spread_primaries(groups: &mut [Copies]) {
-    let mut leads = Leads::new(groups);
+pub(super) fn spread_primaries(replica_sets: &mut [ReplicaSet]) {
+    let mut shares = PrimaryShares::new(replica_sets);
     // Each path reduces a device's excess or deficit by one, so the loop terminates; the bound only guards against a
     // bug.
-    for _ in 0..groups.len() {
-        let Some(path) = leads.next_path(groups) else { return };
+    for _ in 0..replica_sets.len() {
+        let Some(path) = shares.next_path(replica_sets) else { return };
         for (group, device) in path {
-            leads.give(groups, group, device);
+            shares.assign(replica_sets, group, device);
         }
     }
 }
 
 /// Each device's share of primary roles, and the PGs for which it is primary.
-struct Leads {
-    /// Each device's share, in units of 1/[`LEAD`] of a primary role.
+struct PrimaryShares {
+    /// Each device's share, in units of 1/[`PRIMARY_UNIT`] of a primary role.
     owed: BTreeMap<DeviceId, u32>,
-    led: BTreeMap<DeviceId, BTreeSet<usize>>,
+    primary_of: BTreeMap<DeviceId, BTreeSet<usize>>,
 }
 
-impl Leads {
-    fn nobody(groups: &[Copies]) -> Self {
+impl PrimaryShares {
+    fn unassigned(replica_sets: &[ReplicaSet]) -> Self {
         let mut owed = BTreeMap::new();
-        for group in groups {
+        for group in replica_sets {
             for device in group {
-                *owed.entry(*device).or_default() += LEAD / group.len() as u32;
+                *owed.entry(*device).or_default() += PRIMARY_UNIT / group.len() as u32;
             }
         }
-        Self { owed, led: BTreeMap::new() }
+        Self { owed, primary_of: BTreeMap::new() }
     }
 
     /// Starts from the current primaries.
-    fn present(groups: &[Copies]) -> Self {
-        let mut leads = Self::nobody(groups);
-        for (at, group) in groups.iter().enumerate() {
+    fn from_current(replica_sets: &[ReplicaSet]) -> Self {
+        let mut shares = Self::unassigned(replica_sets);
+        for (at, group) in replica_sets.iter().enumerate() {
             if let Some(primary) = group.first() {
-                leads.led.entry(*primary).or_default().insert(at);
+                shares.primary_of.entry(*primary).or_default().insert(at);
             }
         }
-        leads
+        shares
     }
 
     /// Starts by making each PG's least loaded replica its primary. This is nearly balanced, so few paths are needed.
-    fn new(groups: &mut [Copies]) -> Self {
-        let mut leads = Self::nobody(groups);
-        for (at, group) in groups.iter_mut().enumerate() {
+    fn new(replica_sets: &mut [ReplicaSet]) -> Self {
+        let mut shares = Self::unassigned(replica_sets);
+        for (at, group) in replica_sets.iter_mut().enumerate() {
             // Pick the lowest ratio of primary roles to share, cross-multiplied to stay in integers. Ties keep the
             // current primary.
             let least = (0..group.len()).min_by(|a, b| {
                 let part = |at: &usize, other: &usize| {
-                    u64::from(leads.leads(group[*at])) * u64::from(count(&leads.owed, group[*other]))
+                    u64::from(shares.primary_count(group[*at])) * u64::from(count(&shares.owed, group[*other]))
                 };
                 part(a, b).cmp(&part(b, a)).then_with(|| a.cmp(b))
             });
             let Some(least) = least else { continue };
             group.swap(0, least);
-            leads.led.entry(group[0]).or_default().insert(at);
+            shares.primary_of.entry(group[0]).or_default().insert(at);
         }
-        leads
+        shares
     }
 
-    fn leads(&self, device: DeviceId) -> u32 {
-        self.led.get(&device).map_or(0, |groups| groups.len() as u32)
+    fn primary_count(&self, device: DeviceId) -> u32 {
+        self.primary_of.get(&device).map_or(0, |replica_sets| replica_sets.len() as u32)
     }
 
     /// Returns the device's share, rounded down and up.
     fn share(&self, device: DeviceId) -> (u32, u32) {
         let owed = count(&self.owed, device);
-        (owed / LEAD, owed.div_ceil(LEAD))
+        (owed / PRIMARY_UNIT, owed.div_ceil(PRIMARY_UNIT))
     }
 
     /// Whether a device is off its share by more than one, or has no primary role although it is owed one.
     fn is_uneven(&self) -> bool {
         self.owed.keys().any(|device| {
-            let (leads, (low, high)) = (self.leads(*device), self.share(*device));
-            leads > high + 1 || leads + 1 < low || (leads == 0 && low > 0)
+            let (shares, (low, high)) = (self.primary_count(*device), self.share(*device));
+            shares > high + 1 || shares + 1 < low || (shares == 0 && low > 0)
         })
     }
 
     /// Returns the shortest augmenting path, as (PG, new primary), that takes a primary role from a device above its
     /// share or gives one to a device below its share.
-    fn next_path(&self, groups: &[Copies]) -> Option<Vec<(usize, DeviceId)>> {
+    fn next_path(&self, replica_sets: &[ReplicaSet]) -> Option<Vec<(usize, DeviceId)>> {
         let mut able = Vec::new();
         for device in self.owed.keys().copied() {
-            let (leads, (low, high)) = (self.leads(device), self.share(device));
-            if leads > high {
-                return self.path(groups, &[device], |to| self.leads(to) < self.share(to).1);
+            let (shares, (low, high)) = (self.primary_count(device), self.share(device));
+            if shares > high {
+                return self.path(replica_sets, &[device], |to| self.primary_count(to) < self.share(to).1);
             }
-            if leads > low {
+            if shares > low {
                 able.push(device);
             }
         }
-        let wanting = |device| self.leads(device) < self.share(device).0;
-        if self.owed.keys().any(|device| wanting(*device)) { self.path(groups, &able, wanting) } else { None }
+        let wanting = |device| self.primary_count(device) < self.share(device).0;
+        if self.owed.keys().any(|device| wanting(*device)) { self.path(replica_sets, &able, wanting) } else { None }
     }
 
     fn path(
         &self,
-        groups: &[Copies],
+        replica_sets: &[ReplicaSet],
         from: &[DeviceId],
         wanted: impl Fn(DeviceId) -> bool,
     ) -> Option<Vec<(usize, DeviceId)>> {
@@ -145,8 +145,8 @@ impl Leads {
         let mut reached: BTreeMap<DeviceId, (usize, DeviceId)> = BTreeMap::new();
         let mut queue: VecDeque<DeviceId> = from.iter().copied().collect();
         while let Some(giver) = queue.pop_front() {
-            for group in self.led.get(&giver).into_iter().flatten() {
-                for device in &groups[*group][1..] {
+            for group in self.primary_of.get(&giver).into_iter().flatten() {
+                for device in &replica_sets[*group][1..] {
                     if from.contains(device) || reached.contains_key(device) {
                         continue;
                     }
@@ -161,12 +161,12 @@ impl Leads {
         None
     }
 
-    fn give(&mut self, groups: &mut [Copies], group: usize, device: DeviceId) {
-        let copies = &mut groups[group];
+    fn assign(&mut self, replica_sets: &mut [ReplicaSet], group: usize, device: DeviceId) {
+        let copies = &mut replica_sets[group];
         let Some(at) = copies.iter().position(|copy| *copy == device) else { return };
-        self.led.entry(copies[0]).or_default().remove(&group);
+        self.primary_of.entry(copies[0]).or_default().remove(&group);
         copies.swap(0, at);
-        self.led.entry(device).or_default().insert(group);
+        self.primary_of.entry(device).or_default().insert(group);
     }
 }
 
@@ -188,37 +188,37 @@ mod tests {
     use super::*;
     use crate::testing::{Seeds, rng};
 
-    fn groups(all: &[&[u32]]) -> Vec<Copies> {
+    fn replica_sets(all: &[&[u32]]) -> Vec<ReplicaSet> {
         all.iter().map(|group| group.iter().copied().map(DeviceId).collect()).collect()
     }
 
     #[test]
-    fn who_returns_gets_its_share_of_leads_and_nobody_else_loses_more() {
+    fn a_returning_device_gets_its_share_of_primaries_with_minimal_moves() {
         // Device 3 was down, so devices 1 and 2 hold all primary roles.
-        let mut now = groups(&[&[1, 3], &[1, 3], &[1, 2], &[1, 2], &[2, 3], &[2, 3], &[2, 1], &[2, 1]]);
-        let given = even_leads(&now, 100);
+        let mut now = replica_sets(&[&[1, 3], &[1, 3], &[1, 2], &[1, 2], &[2, 3], &[2, 3], &[2, 1], &[2, 1]]);
+        let given = balance_primaries(&now, 100);
         assert!(given.iter().all(|(_, to)| *to == DeviceId(3)) && given.len() == 2, "{given:?}");
         for (group, to) in given {
             let at = now[group].iter().position(|device| *device == to).unwrap();
             now[group].swap(0, at);
         }
-        assert_eq!(even_leads(&now, 100), [], "and then it is quiet");
+        assert_eq!(balance_primaries(&now, 100), [], "and then it is quiet");
     }
 
     #[test]
-    fn what_is_off_by_one_stays_and_who_may_not_lead_gets_nothing() {
-        assert_eq!(even_leads(&groups(&[&[1, 2], &[1, 2], &[2, 1], &[1, 2]]), 100), []);
-        assert_eq!(even_leads(&groups(&[&[1], &[1], &[1], &[2]]), 100), [], "nobody else may");
-        let given = even_leads(&groups(&[&[1, 2], &[1, 2]]), 100);
+    fn an_imbalance_of_one_stays_and_ineligible_devices_get_no_primaries() {
+        assert_eq!(balance_primaries(&replica_sets(&[&[1, 2], &[1, 2], &[2, 1], &[1, 2]]), 100), []);
+        assert_eq!(balance_primaries(&replica_sets(&[&[1], &[1], &[1], &[2]]), 100), [], "nobody else may");
+        let given = balance_primaries(&replica_sets(&[&[1, 2], &[1, 2]]), 100);
         assert_eq!(given.len(), 1, "who leads nothing and is owed something gets it");
     }
 
     #[test]
-    fn random_leads_become_even_in_small_steps_and_stay_so() {
+    fn random_primaries_converge_in_small_steps_and_stay_balanced() {
         for seed in Seeds::new(60) {
             let mut rng = rng(seed);
             let devices = rng.random_range(2..=12_u32);
-            let mut now: Vec<Copies> = (0..rng.random_range(8..=128))
+            let mut now: Vec<ReplicaSet> = (0..rng.random_range(8..=128))
                 .map(|_| {
                     let mut all: Vec<DeviceId> = (1..=devices).map(DeviceId).collect();
                     all.shuffle(&mut rng);
@@ -226,10 +226,10 @@ mod tests {
                     all
                 })
                 .collect();
-            let most = rng.random_range(1..=16);
-            let mut looks = 0;
+            let max_moves = rng.random_range(1..=16);
+            let mut polls = 0;
             loop {
-                let given = even_leads(&now, most);
+                let given = balance_primaries(&now, max_moves);
                 if given.is_empty() {
                     break;
                 }
@@ -237,11 +237,11 @@ mod tests {
                     let at = now[group].iter().position(|device| *device == to).expect("only copies lead");
                     now[group].swap(0, at);
                 }
-                looks += 1;
-                assert!(looks <= now.len(), "seed {seed}: it goes on and on");
+                polls += 1;
+                assert!(polls <= now.len(), "seed {seed}: it goes on and on");
             }
-            let leads = Leads::present(&now);
-            assert!(!leads.is_uneven(), "seed {seed}");
+            let shares = PrimaryShares::from_current(&now);
+            assert!(!shares.is_uneven(), "seed {seed}");
         }
     }
 }

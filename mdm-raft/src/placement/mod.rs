@@ -25,11 +25,11 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 
-pub use balance::even_leads;
+pub use balance::balance_primaries;
 pub use plan::{Plan, plan};
-pub use reach::{Miss, Missed, leads_in_reach};
+pub use reach::{UnreachableCount, UnreachableCounts, reachable_primaries};
 pub use rebalance::{Move, rebalance};
-pub use rehome::{Orphan, rehome};
+pub use rehome::{DisplacedReplica, choose_targets};
 
 /// Servers that fail together. No two replicas of a PG are in the same fault domain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -52,7 +52,7 @@ pub struct Candidate {
 }
 
 /// The devices with a replica of one PG; the first is the primary.
-pub type Copies = Vec<DeviceId>;
+pub type ReplicaSet = Vec<DeviceId>;
 
 /// Computes the initial placement of `pg_count` PGs with `copies` replicas each. Returns `None` if there are too few
 /// fault domains.
@@ -65,7 +65,7 @@ pub type Copies = Vec<DeviceId>;
 /// Rejected: pure hashing (CRUSH, rendezvous), which is uneven by tens of per cent with few PGs, and whose
 /// statelessness is not needed because the table is authoritative. Also rejected: always choosing the least loaded
 /// device, which makes equal-sized devices share all their PGs, so that no other device helps to rebuild them.
-pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate]) -> Option<Vec<Copies>> {
+pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate]) -> Option<Vec<ReplicaSet>> {
     let mut devices: Vec<Candidate> = candidates.iter().copied().filter(|c| c.capacity.get() > 0).collect();
     devices.sort_by_key(|candidate| candidate.device);
     devices.dedup_by_key(|candidate| candidate.device);
@@ -78,7 +78,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
     let quotas: Vec<u32> = devices.iter().map(|candidate| count(&quotas, candidate.device)).collect();
     let mut owed = quotas.clone();
     let mut together = vec![0_u32; devices.len() * devices.len()];
-    let mut groups: Vec<Copies> = Vec::with_capacity(pg_count as usize);
+    let mut groups: Vec<ReplicaSet> = Vec::with_capacity(pg_count as usize);
     for index in 0..pg_count {
         let mut chosen: Vec<usize> = Vec::with_capacity(copies);
         while chosen.len() < copies {
@@ -86,7 +86,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
             let key = |at: usize| {
                 // Fractions of the quota in units of 1/2^20. Integers keep the result identical on every member.
                 let part = |n: u32| (u64::from(n) << 20) / u64::from(quotas[at].max(1));
-                let hash = spread(pool, index, devices[at].device);
+                let hash = tie_breaker(pool, index, devices[at].device);
                 (owed[at] == 0, part(shared(at)), std::cmp::Reverse(part(owed[at])), hash, at)
             };
             let free = (0..devices.len()).filter(|at| chosen.iter().all(|c| devices[*c].domain != devices[*at].domain));
@@ -101,7 +101,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
         groups.push(chosen.into_iter().map(|at| devices[at].device).collect());
     }
     for step in rebalance(&groups, copies, &devices)? {
-        if let Some(copy) = groups[step.group].iter_mut().find(|device| **device == step.from) {
+        if let Some(copy) = groups[step.pg].iter_mut().find(|device| **device == step.from) {
             *copy = step.to;
         }
     }
@@ -124,7 +124,7 @@ fn pair(a: DeviceId, b: DeviceId) -> (DeviceId, DeviceId) {
 
 /// A hash that breaks ties differently in every PG. It need not be stable across versions, because placements are
 /// stored.
-fn spread(pool: PoolId, index: u32, device: DeviceId) -> u64 {
+fn tie_breaker(pool: PoolId, index: u32, device: DeviceId) -> u64 {
     let mut k = u64::from(pool.get()) << 40 ^ u64::from(index) << 20 ^ u64::from(device.get());
     k = (k ^ (k >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     k = (k ^ (k >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

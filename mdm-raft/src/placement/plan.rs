@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::DeviceId;
 
-use super::{Candidate, Copies, Move, count, quota, rebalance};
+use super::{Candidate, Move, ReplicaSet, count, quota, rebalance};
 
 /// What a rebalance would do.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -12,7 +12,7 @@ pub struct Plan {
     /// The moves, sorted by PG.
     pub moves: Vec<Move>,
     /// Replicas in excess of their devices' quotas: a lower bound on the number of moves.
-    pub least: u32,
+    pub min_moves: u32,
     /// The largest deviation of a device from its quota before the moves, in thousandths of that quota. Devices that
     /// are not candidates have no quota and are ignored here.
     pub imbalance_before: u32,
@@ -23,10 +23,10 @@ pub struct Plan {
 /// Returns the moves of [`rebalance`] together with their effect on the balance.
 ///
 /// Returns `None` if there are fewer fault domains than `copies`.
-pub fn plan(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> Option<Plan> {
-    let before = loads(groups);
-    let quotas = quota::quotas(groups.len() as u32, copies, candidates, &before)?;
-    let mut moves = rebalance(groups, copies, candidates)?;
+pub fn plan(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate]) -> Option<Plan> {
+    let before = loads(replica_sets);
+    let quotas = quota::quotas(replica_sets.len() as u32, copies, candidates, &before)?;
+    let mut moves = rebalance(replica_sets, copies, candidates)?;
     moves.sort();
     let mut after = before.clone();
     for step in &moves {
@@ -35,16 +35,16 @@ pub fn plan(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> Optio
     }
     Some(Plan {
         moves,
-        least: before.iter().map(|(device, load)| load.saturating_sub(count(&quotas, *device))).sum(),
+        min_moves: before.iter().map(|(device, load)| load.saturating_sub(count(&quotas, *device))).sum(),
         imbalance_before: imbalance(&before, &quotas),
         imbalance_after: imbalance(&after, &quotas),
     })
 }
 
 /// Returns the number of replicas on each device.
-fn loads(groups: &[Copies]) -> BTreeMap<DeviceId, u32> {
+fn loads(replica_sets: &[ReplicaSet]) -> BTreeMap<DeviceId, u32> {
     let mut loads = BTreeMap::new();
-    for device in groups.iter().flatten() {
+    for device in replica_sets.iter().flatten() {
         *loads.entry(*device).or_default() += 1;
     }
     loads
@@ -82,24 +82,27 @@ mod tests {
 
     #[test]
     fn an_even_pool_needs_no_moves_and_a_new_device_takes_its_share() {
-        let groups = place(PoolId(1), 64, 2, &devices(&[1; 4])).expect("enough devices");
-        let even = plan(&groups, 2, &devices(&[1; 4])).expect("enough devices");
-        assert_eq!((even.moves.len(), even.least, even.imbalance_before, even.imbalance_after), (0, 0, 0, 0));
+        let replica_sets = place(PoolId(1), 64, 2, &devices(&[1; 4])).expect("enough devices");
+        let even = plan(&replica_sets, 2, &devices(&[1; 4])).expect("enough devices");
+        assert_eq!((even.moves.len(), even.min_moves, even.imbalance_before, even.imbalance_after), (0, 0, 0, 0));
 
         // With 128 replicas on five devices, the fifth should get 25 or 26.
-        let grown = plan(&groups, 2, &devices(&[1; 5])).expect("enough devices");
+        let grown = plan(&replica_sets, 2, &devices(&[1; 5])).expect("enough devices");
         assert!(grown.moves.iter().all(|step| step.to == DeviceId(5)), "{grown:?}");
-        assert_eq!((grown.moves.len() as u32, grown.imbalance_before, grown.imbalance_after), (grown.least, 1_000, 0));
-        assert!((25..=26).contains(&grown.least));
+        assert_eq!(
+            (grown.moves.len() as u32, grown.imbalance_before, grown.imbalance_after),
+            (grown.min_moves, 1_000, 0)
+        );
+        assert!((25..=26).contains(&grown.min_moves));
     }
 
     #[test]
     fn a_device_that_is_gone_gives_up_everything_and_too_few_fault_domains_are_no_plan() {
-        let groups = place(PoolId(1), 32, 2, &devices(&[1; 4])).expect("enough devices");
-        let held = loads(&groups)[&DeviceId(4)];
-        let lost = plan(&groups, 2, &devices(&[1; 3])).expect("enough devices");
+        let replica_sets = place(PoolId(1), 32, 2, &devices(&[1; 4])).expect("enough devices");
+        let held = loads(&replica_sets)[&DeviceId(4)];
+        let lost = plan(&replica_sets, 2, &devices(&[1; 3])).expect("enough devices");
         assert!(lost.moves.iter().filter(|step| step.from == DeviceId(4)).count() as u32 == held);
-        assert_eq!(plan(&groups, 2, &devices(&[1; 1])), None);
+        assert_eq!(plan(&replica_sets, 2, &devices(&[1; 1])), None);
     }
 
     #[test]
@@ -108,15 +111,15 @@ mod tests {
             let mut rng = rng(seed);
             let n = rng.random_range(3..=12);
             let sizes: Vec<u64> = (0..n).map(|_| rng.random_range(1..=4)).collect();
-            let groups = place(PoolId(1), 128, 2, &devices(&sizes)).expect("enough devices");
+            let replica_sets = place(PoolId(1), 128, 2, &devices(&sizes)).expect("enough devices");
             let mut changed = sizes.clone();
             changed.push(rng.random_range(1..=4));
-            let found = plan(&groups, 2, &devices(&changed)).expect("enough devices");
+            let found = plan(&replica_sets, 2, &devices(&changed)).expect("enough devices");
             let moves = found.moves.len() as u32;
-            assert!(moves >= found.least, "seed {seed}: fewer than what is above the shares: {found:?}");
-            assert!(moves * 10 <= found.least * 12, "seed {seed}: {moves} moves, least {}", found.least);
+            assert!(moves >= found.min_moves, "seed {seed}: fewer than what is above the shares: {found:?}");
+            assert!(moves * 10 <= found.min_moves * 12, "seed {seed}: {moves} moves, least {}", found.min_moves);
             assert!(found.imbalance_after <= found.imbalance_before, "seed {seed}: {found:?}");
-            let steps: std::collections::BTreeSet<_> = found.moves.iter().map(|step| (step.group, step.from)).collect();
+            let steps: std::collections::BTreeSet<_> = found.moves.iter().map(|step| (step.pg, step.from)).collect();
             assert_eq!(steps.len(), found.moves.len(), "seed {seed}: a copy moves once");
         }
     }

@@ -7,52 +7,56 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::DeviceId;
 
-use super::Copies;
+use super::ReplicaSet;
 
 /// A device takes at most this multiple of its share of primary roles, because its extra load slows all clients.
-const MOST_SHARES: usize = 2;
+const MAX_SHARE_MULTIPLE: usize = 2;
 
 /// How many clients cannot reach a device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub struct Miss {
+pub struct UnreachableCount {
     /// Clients that cannot reach the device at present; their IO is stalled.
     pub now: usize,
     /// Clients that recently could not reach the device. No IO is stalled, but primary roles do not return to it yet.
-    pub lately: usize,
+    pub recently: usize,
 }
 
 /// Unreachability by device. All clients reach a device that has no entry.
-pub type Missed = BTreeMap<DeviceId, Miss>;
+pub type UnreachableCounts = BTreeMap<DeviceId, UnreachableCount>;
 
-/// Plans about `most` primary changes, as (PG index, new primary). Each PG lists its current primary first, then the
+/// Plans about `max_moves` primary changes, as (PG index, new primary). Each PG lists its current primary first, then the
 /// replicas eligible to take over.
-pub fn leads_in_reach(groups: &[Copies], missed: &Missed, most: usize) -> Vec<(usize, DeviceId)> {
-    let missing = |device: &DeviceId| missed.get(device).copied().unwrap_or_default();
+pub fn reachable_primaries(
+    replica_sets: &[ReplicaSet],
+    unreachable: &UnreachableCounts,
+    max_moves: usize,
+) -> Vec<(usize, DeviceId)> {
+    let missing = |device: &DeviceId| unreachable.get(device).copied().unwrap_or_default();
     let mut led: BTreeMap<DeviceId, usize> = BTreeMap::new();
     let mut held: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    for group in groups {
+    for group in replica_sets {
         if let Some(primary) = group.first() {
             *led.entry(*primary).or_default() += 1;
         }
         group.iter().for_each(|device| *held.entry(*device).or_default() += 1);
     }
-    let copies = groups.iter().map(Vec::len).max().unwrap_or(1).max(1);
+    let copies = replica_sets.iter().map(Vec::len).max().unwrap_or(1).max(1);
     let mut moves = Vec::new();
-    for (at, group) in groups.iter().enumerate() {
+    for (at, group) in replica_sets.iter().enumerate() {
         let Some((primary, others)) = group.split_first() else { continue };
-        let leads = |device: &DeviceId| led.get(device).copied().unwrap_or(0);
+        let primary_count = |device: &DeviceId| led.get(device).copied().unwrap_or(0);
         let has_room = |device: &&DeviceId| {
             let share = held.get(device).copied().unwrap_or(0).div_ceil(copies);
-            leads(device) < MOST_SHARES * share
+            primary_count(device) < MAX_SHARE_MULTIPLE * share
         };
         let better = others.iter().filter(|device| missing(device).now < missing(primary).now).filter(has_room);
-        let Some(to) = better.min_by_key(|device| (missing(device), leads(device), **device)).copied() else {
+        let Some(to) = better.min_by_key(|device| (missing(device), primary_count(device), **device)).copied() else {
             continue;
         };
         *led.entry(*primary).or_default() -= 1;
         *led.entry(to).or_default() += 1;
         moves.push((at, to));
-        if moves.len() >= most {
+        if moves.len() >= max_moves {
             break;
         }
     }
@@ -63,24 +67,26 @@ pub fn leads_in_reach(groups: &[Copies], missed: &Missed, most: usize) -> Vec<(u
 mod tests {
     use super::*;
 
-    fn groups(of: &[&[u32]]) -> Vec<Copies> {
+    fn replica_sets(of: &[&[u32]]) -> Vec<ReplicaSet> {
         of.iter().map(|group| group.iter().copied().map(DeviceId).collect()).collect()
     }
 
-    fn missed(of: &[(u32, usize)]) -> Missed {
-        of.iter().map(|(device, clients)| (DeviceId(*device), Miss { now: *clients, lately: 0 })).collect()
+    fn unreachable_counts(of: &[(u32, usize)]) -> UnreachableCounts {
+        of.iter()
+            .map(|(device, clients)| (DeviceId(*device), UnreachableCount { now: *clients, recently: 0 }))
+            .collect()
     }
 
     /// Applies moves until none is left and returns their number. Panics if that does not converge.
-    fn settled(groups: &mut [Copies], missed: &Missed) -> usize {
-        for round in 0..=groups.len() * 3 {
-            let moves = leads_in_reach(groups, missed, 1);
+    fn converge(replica_sets: &mut [ReplicaSet], unreachable: &UnreachableCounts) -> usize {
+        for round in 0..=replica_sets.len() * 3 {
+            let moves = reachable_primaries(replica_sets, unreachable, 1);
             if moves.is_empty() {
                 return round;
             }
             for (at, to) in moves {
-                let place = groups[at].iter().position(|device| *device == to).unwrap();
-                groups[at].swap(0, place);
+                let place = replica_sets[at].iter().position(|device| *device == to).unwrap();
+                replica_sets[at].swap(0, place);
             }
         }
         panic!("it never ends")
@@ -90,38 +96,51 @@ mod tests {
     const PAIRS: &[&[u32]] = &[&[1, 2], &[2, 1], &[2, 3], &[3, 2], &[3, 1], &[1, 3]];
 
     #[test]
-    fn leads_leave_the_device_that_a_client_does_not_reach_and_no_other() {
-        let mut groups = groups(PAIRS);
-        assert_eq!(leads_in_reach(&groups, &missed(&[]), 9), []);
-        assert_eq!(leads_in_reach(&groups, &missed(&[(2, 1)]), 9), [(1, DeviceId(1)), (2, DeviceId(3))]);
-        assert_eq!(leads_in_reach(&groups, &missed(&[(2, 1)]), 1).len(), 1, "a few at a time");
+    fn primaries_leave_only_the_device_that_a_client_cannot_reach() {
+        let mut groups = replica_sets(PAIRS);
+        assert_eq!(reachable_primaries(&groups, &unreachable_counts(&[]), 9), []);
+        assert_eq!(
+            reachable_primaries(&groups, &unreachable_counts(&[(2, 1)]), 9),
+            [(1, DeviceId(1)), (2, DeviceId(3))]
+        );
+        assert_eq!(reachable_primaries(&groups, &unreachable_counts(&[(2, 1)]), 1).len(), 1, "a few at a time");
         // The client reaches only device 1. PGs without a replica there keep their primary.
-        settled(&mut groups, &missed(&[(2, 1), (3, 1)]));
+        converge(&mut groups, &unreachable_counts(&[(2, 1), (3, 1)]));
         let leading: Vec<_> = groups.iter().map(|group| group[0].get()).collect();
         assert_eq!(leading, [1, 1, 2, 3, 1, 1]);
-        assert_eq!(leads_in_reach(&groups, &missed(&[(1, 1), (2, 1), (3, 1)]), 9), [], "it reaches nobody: its card");
-        let again =
-            Missed::from([(DeviceId(2), Miss { now: 1, lately: 0 }), (DeviceId(3), Miss { now: 0, lately: 1 })]);
-        assert_eq!(leads_in_reach(&groups, &again, 9), [(2, DeviceId(3))], "who was missed is better than who is");
+        assert_eq!(
+            reachable_primaries(&groups, &unreachable_counts(&[(1, 1), (2, 1), (3, 1)]), 9),
+            [],
+            "it reaches nobody: its card"
+        );
+        let again = UnreachableCounts::from([
+            (DeviceId(2), UnreachableCount { now: 1, recently: 0 }),
+            (DeviceId(3), UnreachableCount { now: 0, recently: 1 }),
+        ]);
+        assert_eq!(reachable_primaries(&groups, &again, 9), [(2, DeviceId(3))], "who was missed is better than who is");
     }
 
     #[test]
-    fn clients_with_opposite_reach_leave_leads_where_they_are() {
-        let mut groups = groups(PAIRS);
-        assert_eq!(settled(&mut groups, &missed(&[(1, 1), (2, 1)])), 2, "away from both to device 3");
+    fn clients_with_opposite_reachability_move_no_primaries() {
+        let mut groups = replica_sets(PAIRS);
+        assert_eq!(converge(&mut groups, &unreachable_counts(&[(1, 1), (2, 1)])), 2, "away from both to device 3");
         assert!(groups.iter().all(|group| group[0] == DeviceId(3) || !group.contains(&DeviceId(3))));
         assert_eq!(groups[0][0], DeviceId(1), "one of the two waits whoever leads these");
-        assert_eq!(settled(&mut groups, &missed(&[(1, 1), (2, 2)])), 1, "and with two against one, the one does");
+        assert_eq!(
+            converge(&mut groups, &unreachable_counts(&[(1, 1), (2, 2)])),
+            1,
+            "and with two against one, the one does"
+        );
         assert_eq!(groups[1][0], DeviceId(1));
     }
 
     #[test]
-    fn nobody_leads_more_than_twice_its_share_for_a_client_that_reaches_little() {
+    fn no_device_gets_more_than_twice_its_share_of_primaries() {
         // Twelve PGs with three replicas on four devices: each device has nine replicas and three primary roles.
-        let mut groups: Vec<Copies> =
+        let mut replica_sets: Vec<ReplicaSet> =
             (0..12_u32).map(|n| (0..3).map(|copy| DeviceId((n + copy) % 4 + 1)).collect()).collect();
-        settled(&mut groups, &missed(&[(2, 1), (3, 1), (4, 1)]));
-        let led = groups.iter().filter(|group| group[0] == DeviceId(1)).count();
+        converge(&mut replica_sets, &unreachable_counts(&[(2, 1), (3, 1), (4, 1)]));
+        let led = replica_sets.iter().filter(|group| group[0] == DeviceId(1)).count();
         assert_eq!(led, 6, "of nine that it could lead");
     }
 }

@@ -7,32 +7,32 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::DeviceId;
 
-use super::{Candidate, Copies, FaultDomain, count, pair, quota};
+use super::{Candidate, FaultDomain, ReplicaSet, count, pair, quota};
 
 /// The move of one PG's replica from one device to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Move {
     /// The PG's index in the input list.
-    pub group: usize,
+    pub pg: usize,
     /// The source device.
     pub from: DeviceId,
     /// The target device.
     pub to: DeviceId,
 }
 
-/// Returns the moves that bring `groups` to the quotas of `candidates`. Devices that are not candidates are emptied.
+/// Returns the moves that bring `replica_sets` to the quotas of `candidates`. Devices that are not candidates are emptied.
 ///
 /// Returns `None` if there are fewer fault domains than `copies`. Deterministic.
-pub fn rebalance(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> Option<Vec<Move>> {
+pub fn rebalance(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate]) -> Option<Vec<Move>> {
     let mut now = BTreeMap::new();
-    for device in groups.iter().flatten() {
+    for device in replica_sets.iter().flatten() {
         *now.entry(*device).or_default() += 1;
     }
-    let quotas = quota::quotas(groups.len() as u32, copies, candidates, &now)?;
-    let mut table = Table::new(groups, candidates, quotas, now);
-    table.settle_domains();
+    let quotas = quota::quotas(replica_sets.len() as u32, copies, candidates, &now)?;
+    let mut table = Planner::new(replica_sets, candidates, quotas, now);
+    table.separate_fault_domains();
     let mut stuck = BTreeSet::new();
-    while let Some(from) = table.most_over(&stuck) {
+    while let Some(from) = table.most_overloaded(&stuck) {
         if !table.relieve(from) {
             stuck.insert(from);
         }
@@ -40,39 +40,39 @@ pub fn rebalance(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> 
     Some(table.moves())
 }
 
-struct Table<'a> {
-    before: &'a [Copies],
-    groups: Vec<Copies>,
+struct Planner<'a> {
+    before: &'a [ReplicaSet],
+    replica_sets: Vec<ReplicaSet>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     quotas: BTreeMap<DeviceId, u32>,
     load: BTreeMap<DeviceId, u32>,
     /// Indexes of the PGs with a replica on each device.
-    held: BTreeMap<DeviceId, BTreeSet<usize>>,
+    pgs_by_device: BTreeMap<DeviceId, BTreeSet<usize>>,
     /// How many PGs two devices share. Keeping this low lets a rebuild read from many peers.
-    together: BTreeMap<(DeviceId, DeviceId), u32>,
+    shared_pgs: BTreeMap<(DeviceId, DeviceId), u32>,
 }
 
-impl<'a> Table<'a> {
+impl<'a> Planner<'a> {
     fn new(
-        before: &'a [Copies],
+        before: &'a [ReplicaSet],
         candidates: &[Candidate],
         quotas: BTreeMap<DeviceId, u32>,
         load: BTreeMap<DeviceId, u32>,
     ) -> Self {
         let mut table = Self {
             before,
-            groups: before.to_vec(),
+            replica_sets: before.to_vec(),
             domains: candidates.iter().map(|c| (c.device, c.domain)).collect(),
             quotas,
             load,
-            held: BTreeMap::new(),
-            together: BTreeMap::new(),
+            pgs_by_device: BTreeMap::new(),
+            shared_pgs: BTreeMap::new(),
         };
         for (at, group) in before.iter().enumerate() {
             for (position, device) in group.iter().enumerate() {
-                table.held.entry(*device).or_default().insert(at);
+                table.pgs_by_device.entry(*device).or_default().insert(at);
                 for other in &group[..position] {
-                    *table.together.entry(pair(*device, *other)).or_default() += 1;
+                    *table.shared_pgs.entry(pair(*device, *other)).or_default() += 1;
                 }
             }
         }
@@ -88,33 +88,33 @@ impl<'a> Table<'a> {
     }
 
     /// Returns how many replicas the device has above its quota.
-    fn over(&self, device: DeviceId) -> u32 {
+    fn excess(&self, device: DeviceId) -> u32 {
         self.load(device).saturating_sub(self.quota(device))
     }
 
-    fn under(&self, device: DeviceId) -> bool {
+    fn is_under_quota(&self, device: DeviceId) -> bool {
         self.load(device) < self.quota(device)
     }
 
-    fn most_over(&self, except: &BTreeSet<DeviceId>) -> Option<DeviceId> {
+    fn most_overloaded(&self, except: &BTreeSet<DeviceId>) -> Option<DeviceId> {
         let over =
-            self.load.keys().filter(|device| !except.contains(device)).map(|device| (self.over(*device), *device));
+            self.load.keys().filter(|device| !except.contains(device)).map(|device| (self.excess(*device), *device));
         over.filter(|(over, _)| *over > 0).max_by(|a, b| a.0.cmp(&b.0).then_with(|| b.1.cmp(&a.1))).map(|(_, d)| d)
     }
 
     /// Whether the PG's replica may move from `from` to `to` without sharing a fault domain with another (I5).
     fn may_move(&self, group: usize, from: DeviceId, to: DeviceId) -> bool {
         let Some(domain) = self.domains.get(&to) else { return false };
-        let copies = &self.groups[group];
+        let copies = &self.replica_sets[group];
         !copies.contains(&to)
             && copies.iter().filter(|device| **device != from).all(|device| self.domains.get(device) != Some(domain))
     }
 
     /// Separates replicas of a PG that share a fault domain, which happens when servers are put into a fault set later.
-    fn settle_domains(&mut self) {
-        for at in 0..self.groups.len() {
+    fn separate_fault_domains(&mut self) {
+        for at in 0..self.replica_sets.len() {
             let mut seen = BTreeSet::new();
-            let group = self.groups[at].clone();
+            let group = self.replica_sets[at].clone();
             for device in group {
                 let Some(domain) = self.domains.get(&device) else { continue };
                 if seen.insert(*domain) {
@@ -127,7 +127,7 @@ impl<'a> Table<'a> {
                     .filter(|to| self.may_move(at, device, *to))
                     .max_by_key(|to| i64::from(self.quota(*to)) - i64::from(self.load(*to)));
                 if let Some(to) = emptiest {
-                    self.put(Move { group: at, from: device, to });
+                    self.apply(Move { pg: at, from: device, to });
                 }
             }
         }
@@ -135,26 +135,29 @@ impl<'a> Table<'a> {
 
     /// Moves one replica off a device. Returns `false` if no chain of moves allows that.
     fn relieve(&mut self, from: DeviceId) -> bool {
-        let Some(path) = self.straight(from).map(|step| vec![step]).or_else(|| self.chain(from)) else { return false };
+        let Some(path) = self.direct_move(from).map(|step| vec![step]).or_else(|| self.chain(from)) else {
+            return false;
+        };
         for step in path {
-            self.put(step);
+            self.apply(step);
         }
         true
     }
 
     /// Returns the best direct move to a device under its quota. Prefers PGs with the fewest possible targets, which
     /// would otherwise need chains; then targets that share few PGs with the other replicas; then moving a secondary.
-    fn straight(&self, from: DeviceId) -> Option<Move> {
-        let targets: Vec<DeviceId> = self.quotas.keys().copied().filter(|device| self.under(*device)).collect();
-        let moves = self.held.get(&from)?.iter().flat_map(|group| {
+    fn direct_move(&self, from: DeviceId) -> Option<Move> {
+        let targets: Vec<DeviceId> =
+            self.quotas.keys().copied().filter(|device| self.is_under_quota(*device)).collect();
+        let moves = self.pgs_by_device.get(&from)?.iter().flat_map(|group| {
             let allowed: Vec<_> = targets.iter().copied().filter(|to| self.may_move(*group, from, *to)).collect();
             let choices = allowed.len();
-            allowed.into_iter().map(move |to| (choices, Move { group: *group, from, to }))
+            allowed.into_iter().map(move |to| (choices, Move { pg: *group, from, to }))
         });
         let best = moves.min_by_key(|(choices, step)| {
-            let others = self.groups[step.group].iter().filter(|device| **device != from);
-            let shared: u32 = others.map(|other| count(&self.together, pair(step.to, *other))).sum();
-            (*choices, shared, self.groups[step.group].first() == Some(&from), *step)
+            let others = self.replica_sets[step.pg].iter().filter(|device| **device != from);
+            let shared: u32 = others.map(|other| count(&self.shared_pgs, pair(step.to, *other))).sum();
+            (*choices, shared, self.replica_sets[step.pg].first() == Some(&from), *step)
         });
         best.map(|(_, step)| step)
     }
@@ -165,13 +168,13 @@ impl<'a> Table<'a> {
         let mut came: BTreeMap<DeviceId, Move> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
         while let Some(giver) = queue.pop_front() {
-            for group in self.held.get(&giver).into_iter().flatten() {
+            for group in self.pgs_by_device.get(&giver).into_iter().flatten() {
                 for to in self.quotas.keys().copied() {
                     if to == from || came.contains_key(&to) || !self.may_move(*group, giver, to) {
                         continue;
                     }
-                    came.insert(to, Move { group: *group, from: giver, to });
-                    if self.under(to)
+                    came.insert(to, Move { pg: *group, from: giver, to });
+                    if self.is_under_quota(to)
                         && let Some(path) = self.path(&came, from, to)
                     {
                         return Some(path);
@@ -193,32 +196,32 @@ impl<'a> Table<'a> {
             path.push(step);
             at = step.from;
         }
-        let groups: BTreeSet<usize> = path.iter().map(|step| step.group).collect();
-        (groups.len() == path.len()).then_some(path)
+        let replica_sets: BTreeSet<usize> = path.iter().map(|step| step.pg).collect();
+        (replica_sets.len() == path.len()).then_some(path)
     }
 
-    fn put(&mut self, step: Move) {
-        let Move { group, from, to } = step;
-        let copies = &mut self.groups[group];
+    fn apply(&mut self, step: Move) {
+        let Move { pg, from, to } = step;
+        let copies = &mut self.replica_sets[pg];
         let Some(place) = copies.iter().position(|device| *device == from) else { return };
         copies[place] = to;
-        for other in self.groups[group].iter().filter(|device| **device != to) {
-            *self.together.entry(pair(from, *other)).or_default() -= 1;
-            *self.together.entry(pair(to, *other)).or_default() += 1;
+        for other in self.replica_sets[pg].iter().filter(|device| **device != to) {
+            *self.shared_pgs.entry(pair(from, *other)).or_default() -= 1;
+            *self.shared_pgs.entry(pair(to, *other)).or_default() += 1;
         }
         *self.load.entry(from).or_default() -= 1;
         *self.load.entry(to).or_default() += 1;
-        self.held.entry(from).or_default().remove(&group);
-        self.held.entry(to).or_default().insert(group);
+        self.pgs_by_device.entry(from).or_default().remove(&pg);
+        self.pgs_by_device.entry(to).or_default().insert(pg);
     }
 
     /// Returns the net moves, so that a replica which was reassigned several times moves only once.
     fn moves(&self) -> Vec<Move> {
         let mut moves = Vec::new();
-        for (group, (before, after)) in self.before.iter().zip(&self.groups).enumerate() {
+        for (pg, (before, after)) in self.before.iter().zip(&self.replica_sets).enumerate() {
             let gone = before.iter().filter(|device| !after.contains(device));
             let come = after.iter().filter(|device| !before.contains(device));
-            moves.extend(gone.zip(come).map(|(from, to)| Move { group, from: *from, to: *to }));
+            moves.extend(gone.zip(come).map(|(from, to)| Move { pg, from: *from, to: *to }));
         }
         moves
     }

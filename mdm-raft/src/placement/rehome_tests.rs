@@ -1,4 +1,4 @@
-//! Property tests of `rehome` over random clusters and device losses; a failure prints the seed.
+//! Property tests of `choose_targets` over random clusters and device losses; a failure prints the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,36 +6,36 @@ use pflex_proto::ids::{DeviceId, PoolId};
 use rand::RngExt as _;
 
 use super::{
-    Candidate, Copies, FaultDomain, Move, Orphan, place, quota, rehome,
+    Candidate, DisplacedReplica, FaultDomain, Move, ReplicaSet, choose_targets, place, quota,
     tests::{equal_devices, moved, servers, share},
 };
 use crate::testing::{Seeds, rng};
 
 const POOL: PoolId = PoolId(1);
-const GROUPS: u32 = 256;
+const PG_COUNT: u32 = 256;
 
 /// A placed pool of which some devices are lost.
-struct Hurt {
+struct DegradedPool {
     copies: usize,
-    groups: Vec<Copies>,
+    replica_sets: Vec<ReplicaSet>,
     alive: Vec<Candidate>,
     domains: BTreeMap<DeviceId, FaultDomain>,
 }
 
-impl Hurt {
+impl DegradedPool {
     fn random(seed: u64) -> Option<Self> {
         let mut rng = rng(seed);
         let count = rng.random_range(3..=64_u32);
         let copies = rng.random_range(1..=3_usize).min(count as usize - 1);
         let devices = servers(&mut rng, count);
-        let groups = place(POOL, GROUPS, copies, &devices)?;
+        let replica_sets = place(POOL, PG_COUNT, copies, &devices)?;
         let losses = rng.random_range(1..=(count as usize / 2).clamp(1, 8));
         let mut alive = devices.clone();
         for _ in 0..losses {
             alive.remove(rng.random_range(0..alive.len()));
         }
         let domains = devices.iter().map(|c| (c.device, c.domain)).collect();
-        Some(Self { copies, groups, alive, domains })
+        Some(Self { copies, replica_sets, alive, domains })
     }
 
     fn is_alive(&self, device: DeviceId) -> bool {
@@ -43,36 +43,36 @@ impl Hurt {
     }
 
     /// Returns the lost replicas of PGs that still have a live replica to resync from.
-    fn orphans(&self) -> Vec<Orphan> {
-        let mut orphans = Vec::new();
-        for (group, copies) in self.groups.iter().enumerate() {
+    fn displaced_replicas(&self) -> Vec<DisplacedReplica> {
+        let mut displaced = Vec::new();
+        for (pg, copies) in self.replica_sets.iter().enumerate() {
             if copies.iter().any(|device| self.is_alive(*device)) {
                 let lost = copies.iter().filter(|device| !self.is_alive(**device));
-                orphans.extend(lost.map(|from| Orphan { group, from: *from }));
+                displaced.extend(lost.map(|from| DisplacedReplica { pg, from: *from }));
             }
         }
-        orphans
+        displaced
     }
 
     fn plan(&self, domains: &BTreeMap<DeviceId, FaultDomain>) -> Vec<Move> {
-        rehome(POOL, &self.groups, self.copies, &self.alive, domains, &self.orphans())
+        choose_targets(POOL, &self.replica_sets, self.copies, &self.alive, domains, &self.displaced_replicas())
     }
 
     /// Checks a plan independently of the planner and returns its first violation.
-    fn fault(&self, plan: &[Move]) -> Option<String> {
-        let orphans: BTreeSet<Orphan> = self.orphans().into_iter().collect();
+    fn violation(&self, plan: &[Move]) -> Option<String> {
+        let displaced: BTreeSet<DisplacedReplica> = self.displaced_replicas().into_iter().collect();
         let mut seen = BTreeSet::new();
         for step in plan {
-            if !orphans.contains(&Orphan { group: step.group, from: step.from }) {
+            if !displaced.contains(&DisplacedReplica { pg: step.pg, from: step.from }) {
                 return Some(format!("{step:?} is of a copy that was not lost"));
             }
-            if !seen.insert(step.group) {
+            if !seen.insert(step.pg) {
                 return Some(format!("{step:?} is the second of its group"));
             }
             if !self.is_alive(step.to) {
                 return Some(format!("{step:?} goes to a lost device"));
             }
-            let others = self.groups[step.group].iter().filter(|device| **device != step.from);
+            let others = self.replica_sets[step.pg].iter().filter(|device| **device != step.from);
             let domain = self.domains[&step.to];
             if others.map(|device| self.domains[device]).any(|other| other == domain) {
                 return Some(format!("{step:?} puts two copies in one fault domain"));
@@ -85,26 +85,26 @@ impl Hurt {
     fn heal(&mut self, seed: u64) {
         for _ in 0..=self.copies {
             let plan = self.plan(&self.domains);
-            assert_eq!(self.fault(&plan), None, "seed {seed}");
+            assert_eq!(self.violation(&plan), None, "seed {seed}");
             assert_eq!(plan, self.plan(&self.domains), "seed {seed}: the same input, another plan");
-            self.groups = moved(&self.groups, &plan);
+            self.replica_sets = moved(&self.replica_sets, &plan);
         }
     }
 }
 
 #[test]
-fn every_lost_copy_that_can_has_a_new_home_apart_from_the_others_and_only_those_move() {
+fn only_lost_replicas_move_and_each_gets_a_separate_fault_domain() {
     let mut healed = 0;
     for seed in Seeds::half_fixed(120) {
-        let Some(mut hurt) = Hurt::random(seed) else { continue };
-        hurt.heal(seed);
-        let free: BTreeSet<FaultDomain> = hurt.alive.iter().map(|candidate| candidate.domain).collect();
-        for orphan in hurt.orphans() {
-            let others = hurt.groups[orphan.group].iter().filter(|device| **device != orphan.from);
-            let taken: BTreeSet<FaultDomain> = others.map(|device| hurt.domains[device]).collect();
+        let Some(mut degraded) = DegradedPool::random(seed) else { continue };
+        degraded.heal(seed);
+        let free: BTreeSet<FaultDomain> = degraded.alive.iter().map(|candidate| candidate.domain).collect();
+        for orphan in degraded.displaced_replicas() {
+            let others = degraded.replica_sets[orphan.pg].iter().filter(|device| **device != orphan.from);
+            let taken: BTreeSet<FaultDomain> = others.map(|device| degraded.domains[device]).collect();
             assert!(free.is_subset(&taken), "seed {seed}: {orphan:?} could have had a home");
         }
-        healed += u32::from(hurt.orphans().is_empty());
+        healed += u32::from(degraded.displaced_replicas().is_empty());
     }
     assert!(healed > 0 || pflex_proto::testing::seed_from_env().is_some(), "no cluster was ever whole again");
 }
@@ -112,20 +112,20 @@ fn every_lost_copy_that_can_has_a_new_home_apart_from_the_others_and_only_those_
 /// No device gets much more than its quota if the remaining fault domains exceed the replica count by two or more,
 /// which leaves a choice.
 #[test]
-fn who_takes_in_copies_has_its_share_of_all_and_little_more() {
+fn target_devices_stay_close_to_their_quota() {
     for seed in Seeds::new(120) {
-        let Some(mut hurt) = Hurt::random(seed) else { continue };
-        let domains: BTreeSet<FaultDomain> = hurt.alive.iter().map(|candidate| candidate.domain).collect();
-        if domains.len() < hurt.copies + 2 {
+        let Some(mut degraded) = DegradedPool::random(seed) else { continue };
+        let domains: BTreeSet<FaultDomain> = degraded.alive.iter().map(|candidate| candidate.domain).collect();
+        if domains.len() < degraded.copies + 2 {
             continue;
         }
-        let before = share(&hurt.groups, Clone::clone);
-        hurt.heal(seed);
-        let after = share(&hurt.groups, Clone::clone);
-        let quotas = quota::quotas(GROUPS, hurt.copies, &hurt.alive, &before).expect("enough domains");
+        let before = share(&degraded.replica_sets, Clone::clone);
+        degraded.heal(seed);
+        let after = share(&degraded.replica_sets, Clone::clone);
+        let quotas = quota::quotas(PG_COUNT, degraded.copies, &degraded.alive, &before).expect("enough domains");
         // Skip pools with a device so large that it belongs in every PG. Live replicas do not move to make way for it,
         // so other devices have to take more.
-        if quotas.values().any(|quota| *quota == GROUPS) {
+        if quotas.values().any(|quota| *quota == PG_COUNT) {
             continue;
         }
         for (device, quota) in quotas {
@@ -137,24 +137,24 @@ fn who_takes_in_copies_has_its_share_of_all_and_little_more() {
 }
 
 #[test]
-fn every_other_server_takes_its_part_of_a_lost_one() {
+fn a_rebuild_is_spread_over_all_other_servers() {
     let devices = equal_devices(12);
-    let groups = place(POOL, GROUPS, 2, &devices).expect("enough domains");
+    let replica_sets = place(POOL, PG_COUNT, 2, &devices).expect("enough domains");
     let domains = devices.iter().map(|c| (c.device, c.domain)).collect();
-    let mut hurt = Hurt { copies: 2, groups, alive: devices[1..].to_vec(), domains };
-    let plan = hurt.plan(&hurt.domains);
+    let mut degraded = DegradedPool { copies: 2, replica_sets, alive: devices[1..].to_vec(), domains };
+    let plan = degraded.plan(&degraded.domains);
     let takers: BTreeSet<DeviceId> = plan.iter().map(|step| step.to).collect();
     assert_eq!(takers.len(), 11, "{plan:?}");
-    hurt.heal(0);
-    assert!(hurt.orphans().is_empty());
+    degraded.heal(0);
+    assert!(degraded.displaced_replicas().is_empty());
 }
 
 /// The checker catches a planner that ignores fault domains.
 #[test]
-fn a_planner_without_fault_domains_is_found_out() {
+fn the_checker_catches_a_planner_that_ignores_fault_domains() {
     let plans = Seeds::half_fixed(40).filter_map(|seed| {
-        let hurt = Hurt::random(seed)?;
-        hurt.fault(&hurt.plan(&BTreeMap::new()))
+        let degraded = DegradedPool::random(seed)?;
+        degraded.violation(&degraded.plan(&BTreeMap::new()))
     });
     let found: Vec<String> = plans.collect();
     assert!(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 use rand::RngExt as _;
 
-use super::{Candidate, Copies, FaultDomain, Move, place, rebalance};
+use super::{Candidate, FaultDomain, Move, ReplicaSet, place, rebalance};
 use crate::testing::{Seeds, rng};
 
 const GIB: u64 = 1 << 30;
@@ -28,7 +28,7 @@ pub(super) fn share(
 }
 
 #[test]
-fn equal_devices_get_equal_shares_of_copies_and_primaries() {
+fn equal_devices_get_equal_shares_of_replicas_and_primaries() {
     for n in 2..=16 {
         for copies in 1..=n.min(4) as usize {
             let groups = place(PoolId(1), 128, copies, &equal_devices(n)).expect("enough devices");
@@ -44,7 +44,7 @@ fn equal_devices_get_equal_shares_of_copies_and_primaries() {
 }
 
 #[test]
-fn peers_of_a_device_share_its_groups() {
+fn peers_of_a_device_share_its_pgs() {
     let groups = place(PoolId(1), 256, 2, &equal_devices(8)).expect("enough devices");
     let peers: BTreeSet<_> = groups.iter().filter(|g| g.contains(&DeviceId(1))).flatten().collect();
     assert_eq!(peers.len(), 8, "a lost device is rebuilt from every other one");
@@ -91,7 +91,7 @@ fn too_few_fault_domains_place_nothing() {
 }
 
 #[test]
-fn random_clusters_keep_copies_apart_and_shares_fair() {
+fn random_clusters_keep_replicas_apart_and_shares_fair() {
     for seed in Seeds::new(200) {
         let mut rng = rng(seed);
         let copies = rng.random_range(1..=3_usize);
@@ -163,17 +163,17 @@ fn ideal(groups: usize, copies: usize, devices: &[Candidate]) -> BTreeMap<Device
     }
 }
 
-pub(super) fn moved(groups: &[Copies], moves: &[Move]) -> Vec<Copies> {
+pub(super) fn moved(groups: &[ReplicaSet], moves: &[Move]) -> Vec<ReplicaSet> {
     let mut groups = groups.to_vec();
     for step in moves {
-        let copy = groups[step.group].iter_mut().find(|device| **device == step.from);
+        let copy = groups[step.pg].iter_mut().find(|device| **device == step.from);
         *copy.expect("a move is of a copy that is there") = step.to;
     }
     groups
 }
 
 #[track_caller]
-fn assert_good(groups: &[Copies], copies: usize, devices: &[Candidate], why: &str) {
+fn assert_good(groups: &[ReplicaSet], copies: usize, devices: &[Candidate], why: &str) {
     let by_id: BTreeMap<_, _> = devices.iter().map(|c| (c.device, c.domain)).collect();
     for group in groups {
         let domains: BTreeSet<_> = group.iter().filter_map(|device| by_id.get(device)).collect();
@@ -209,7 +209,7 @@ fn shares_follow_capacity_from_3_to_512_servers() {
 }
 
 #[test]
-fn little_more_moves_than_has_to_when_servers_come_and_go() {
+fn adding_and_removing_servers_moves_close_to_the_minimum() {
     for seed in Seeds::new(40) {
         let mut rng = rng(seed);
         let count = rng.random_range(4..=48_u32);
@@ -248,7 +248,7 @@ fn little_more_moves_than_has_to_when_servers_come_and_go() {
 }
 
 #[test]
-fn copies_that_share_a_fault_set_made_later_are_parted() {
+fn replicas_that_share_a_new_fault_set_are_separated() {
     let mut devices = equal_devices(6);
     let groups = place(PoolId(1), 64, 2, &devices).expect("enough devices");
     for candidate in &mut devices[..2] {

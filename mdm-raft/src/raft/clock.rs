@@ -19,15 +19,15 @@ pub struct LogClock {
     base: LogTime,
     at: Instant,
     /// The highest log time reported by an SDS. No entry sets the clock back below it.
-    reached: LogTime,
+    floor: LogTime,
 }
 
 /// An SDS reported a log time that is implausibly far ahead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the reported log time {heard} is more than {} days ahead of this MDM's {ours}", MAX_OUTAGE.as_secs() / 86_400)]
+#[error("the reported log time {reported} is more than {} days ahead of this MDM's {ours}", MAX_OUTAGE.as_secs() / 86_400)]
 pub struct TooFarAhead {
     /// The reported log time.
-    pub heard: LogTime,
+    pub reported: LogTime,
     /// This member's log time.
     pub ours: LogTime,
 }
@@ -35,7 +35,7 @@ pub struct TooFarAhead {
 impl LogClock {
     /// Creates a clock that reads `base`, the time of the last applied entry, at `now`.
     pub const fn new(base: LogTime, now: Instant) -> Self {
-        Self { base, at: now, reached: LogTime(0) }
+        Self { base, at: now, floor: LogTime(0) }
     }
 
     /// Returns the log time at `now`.
@@ -47,34 +47,34 @@ impl LogClock {
     /// Sets the clock to the stamp of another leader's entry, even backwards. Otherwise a follower with a fast
     /// oscillator would accumulate drift for days, and log time would jump when it became leader. The clock never drops
     /// below what SDSs have reported, because a new leader may apply older entries after its first SDS heartbeats.
-    pub fn follow(&mut self, entry: LogTime, now: Instant) {
-        self.base = entry.max(self.reached);
+    pub fn set_as_follower(&mut self, entry: LogTime, now: Instant) {
+        self.base = entry.max(self.floor);
         self.at = now;
     }
 
     /// Advances the clock to the stamp of this leader's own entry, but never sets it back. Setting it back would lose
     /// the time between stamping and applying, once per entry.
-    pub fn lead(&mut self, entry: LogTime, now: Instant) {
+    pub fn advance_as_leader(&mut self, entry: LogTime, now: Instant) {
         if entry > self.now(now) {
-            self.follow(entry, now);
+            self.set_as_follower(entry, now);
         }
     }
 
-    /// Advances the clock to at least `heard`, the log time reported by an SDS.
+    /// Advances the clock to at least `reported`, the log time reported by an SDS.
     ///
     /// An SDS extrapolates from a stamp's arrival, so it normally lags the leader, and this only tracks the fastest
     /// oscillator.
     ///
     /// # Errors
-    /// When `heard` is further ahead than an outage can explain. The clock is unchanged.
-    pub fn catch_up(&mut self, heard: LogTime, now: Instant) -> Result<(), TooFarAhead> {
+    /// When `reported` is further ahead than an outage can explain. The clock is unchanged.
+    pub fn catch_up(&mut self, reported: LogTime, now: Instant) -> Result<(), TooFarAhead> {
         let ours = self.now(now);
         let most = u64::try_from(MAX_OUTAGE.as_millis()).unwrap_or(u64::MAX);
-        if heard.get().saturating_sub(ours.get()) > most {
-            return Err(TooFarAhead { heard, ours });
+        if reported.get().saturating_sub(ours.get()) > most {
+            return Err(TooFarAhead { reported, ours });
         }
-        self.reached = self.reached.max(heard);
-        self.lead(heard, now);
+        self.floor = self.floor.max(reported);
+        self.advance_as_leader(reported, now);
         Ok(())
     }
 }
@@ -90,13 +90,13 @@ mod tests {
         let mut clock = LogClock::new(LogTime(1_000), start);
         assert_eq!(clock.now(at(50)), LogTime(1_050));
 
-        clock.follow(LogTime(1_020), at(50));
+        clock.set_as_follower(LogTime(1_020), at(50));
         assert_eq!(clock.now(at(60)), LogTime(1_030));
 
-        clock.lead(LogTime(1_030), at(100));
+        clock.advance_as_leader(LogTime(1_030), at(100));
         assert_eq!(clock.now(at(100)), LogTime(1_070));
 
-        clock.lead(LogTime(5_000), at(100));
+        clock.advance_as_leader(LogTime(5_000), at(100));
         assert_eq!(clock.now(at(101)), LogTime(5_001));
     }
 
@@ -110,20 +110,20 @@ mod tests {
         assert_eq!(clock.now(at(20)), LogTime(701_010));
         clock.catch_up(LogTime(700_000), at(20)).unwrap();
         assert_eq!(clock.now(at(20)), LogTime(701_010), "a slower SDS does not turn time back");
-        clock.follow(LogTime(1_000), at(30));
+        clock.set_as_follower(LogTime(1_000), at(30));
         assert_eq!(clock.now(at(30)), LogTime(701_000), "nor does an entry of before the outage");
-        clock.follow(LogTime(800_000), at(30));
+        clock.set_as_follower(LogTime(800_000), at(30));
         assert_eq!(clock.now(at(30)), LogTime(800_000));
     }
 
     #[test]
-    fn a_damaged_log_time_is_not_believed() {
+    fn an_implausible_log_time_is_rejected() {
         let now = Instant::now();
         let mut clock = LogClock::new(LogTime(1_000), now);
         let ours = LogTime(1_000);
         let month = u64::try_from(MAX_OUTAGE.as_millis()).unwrap();
-        for heard in [LogTime(u64::MAX), LogTime(ours.get() + month + 1)] {
-            assert_eq!(clock.catch_up(heard, now), Err(TooFarAhead { heard, ours }));
+        for reported in [LogTime(u64::MAX), LogTime(ours.get() + month + 1)] {
+            assert_eq!(clock.catch_up(reported, now), Err(TooFarAhead { reported, ours }));
         }
         assert_eq!(clock.now(now), ours);
         clock.catch_up(LogTime(ours.get() + month), now).unwrap();

@@ -54,7 +54,7 @@ mod tests {
     use crate::raft::StoreError;
 
     #[test]
-    fn the_last_message_has_the_cause_that_the_system_gave() {
+    fn the_fatal_message_includes_the_os_error() {
         let (sender, messages) = mpsc::channel();
         let hook = FatalHook::new(move |reason| sender.send(reason.to_owned()).unwrap());
         let error = io::Error::from(StoreError::io("sync", "/store")(io::Error::other("No space left on device")));

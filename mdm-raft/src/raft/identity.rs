@@ -45,7 +45,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    const fn word(self) -> &'static str {
+    const fn as_str(self) -> &'static str {
         match self {
             Self::Creating => "creating",
             Self::Ready => "ready",
@@ -93,7 +93,7 @@ pub(super) fn check(dir: &Path, cluster: ClusterId, node: MdmId) -> Result<Store
 fn render(identity: StoreIdentity, phase: Phase) -> String {
     let StoreIdentity { cluster, node, store } = identity;
     let mut text =
-        format!("{MAGIC}\nformat {FORMAT}\nphase {}\ncluster {cluster}\nnode {node}\nstore {store}\n", phase.word());
+        format!("{MAGIC}\nformat {FORMAT}\nphase {}\ncluster {cluster}\nnode {node}\nstore {store}\n", phase.as_str());
     let crc = crc32c::crc32c(text.as_bytes());
     writeln!(text, "crc32c {crc:08x}").expect("writing to a string does not fail");
     text
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused_by_name() {
+    fn a_store_of_another_cluster_or_member_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), identity(), Phase::Ready).unwrap();
         let other = check(dir.path(), ClusterId(Uuid::from_u128(9)), MdmId(2)).unwrap_err();

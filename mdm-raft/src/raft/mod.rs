@@ -31,13 +31,13 @@ pub mod types;
 pub use error::StoreError;
 pub use fatal::{FatalHook, stop_process};
 pub use group::{
-    Committed, Group as RaftGroup, GroupConfig, GroupStatus, LeaderInfo, LeaderView, MembershipError, OpenError,
-    ProposeError, ReadError, Role, Standing,
+    Committed, Group as RaftGroup, GroupConfig, GroupStatus, LeaderInfo, LeaderView, MemberStatus, MembershipError,
+    OpenError, ProposeError, ReadError, Role,
 };
 pub use identity::StoreIdentity;
-pub use network::links::Links;
+pub use network::links::FaultInjector;
 pub use space::{DiskSpace, SpaceLevel};
-pub use steps::StepTimes;
-pub use stopped::StoppedStore;
+pub use steps::StageLatencies;
+pub use stopped::OfflineStore;
 pub(crate) use types::EncodedCommand;
 pub use types::MdmNode;

@@ -15,14 +15,14 @@ use super::{
     identity::{self, Phase, StoreIdentity},
     log_store::LogStore,
     snapshot::{self, SnapshotStore},
-    state_store::{Mark, StateStore},
+    state_store::{AppliedPosition, StateStore},
     types::{LeaderId, LogId, MdmNode, StoredMembership, Vote},
 };
 use crate::state::State;
 
 /// The initial log id, revision and log time of a restored Raft group.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Beginning {
+pub(super) struct InitialPosition {
     pub(super) last: LogId,
     pub(super) revision: Revision,
     pub(super) log_time: LogTime,
@@ -33,21 +33,21 @@ pub(super) fn make_store(
     identity: StoreIdentity,
     node: MdmNode,
     state: &State,
-    beginning: Beginning,
+    beginning: InitialPosition,
 ) -> Result<(), StoreError> {
-    let Beginning { last, revision, log_time } = beginning;
+    let InitialPosition { last, revision, log_time } = beginning;
     durable::make_dir(dir).map_err(StoreError::io("create", dir))?;
     durable::make_private(dir);
     identity::write(dir, identity, Phase::Creating)?;
     // Store an uncommitted vote for itself in the initial term, so that the first election uses a later term.
     let vote = Vote { leader_id: LeaderId::new(last.leader_id.term, identity.node), committed: false };
-    LogStore::create_behind(dir, identity, last, vote)?;
+    LogStore::create_after(dir, identity, last, vote)?;
     let members = BTreeMap::from([(identity.node, node)]);
     let membership = RaftMembership::new(vec![members.keys().copied().collect()], members)
         .map_err(|error| StoreError::Damaged { path: dir.into(), what: error.to_string() })?;
     let membership = StoredMembership::new(Some(last), membership);
     let layered = state.has_layers();
-    let mark = Mark { last_applied: Some(last), revision, log_time, membership, layered };
+    let mark = AppliedPosition { last_applied: Some(last), revision, log_time, membership, layered };
     let database = StateStore::create_with(dir, identity, state, &mark)?;
     // The log does not contain the restored state, so new members need a snapshot.
     let snapshots = SnapshotStore::open(dir, identity.cluster)?;

@@ -52,7 +52,7 @@ impl DiskSpace {
     /// # Errors
     /// When the directory cannot be read.
     pub fn measure(dir: &Path) -> io::Result<Self> {
-        let FileSystemSpace { free_bytes, total_bytes } = FileSystemSpace::of(dir)?;
+        let FileSystemSpace { free_bytes, total_bytes } = FileSystemSpace::measure(dir)?;
         let reserved_bytes = fs::metadata(dir.join(RESERVE_FILE)).map_or(0, |file| file.blocks() * 512);
         let mut space = Self { free_bytes, total_bytes, reserved_bytes, ..Self::default() };
         for state in durable::names(dir, "state-")? {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_automatic_snapshot_may_use_the_reserve_and_none_starts_without_room() {
+    fn only_an_automatic_snapshot_may_use_the_reserve_and_none_starts_without_space() {
         assert_eq!(space(4_000, 300, 32).snapshot_refusal(), None);
         let released = space(4_000, 32, 0);
         assert!(released.fits_snapshot());

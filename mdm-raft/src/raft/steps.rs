@@ -12,21 +12,21 @@ use std::{
 
 use pflex_common::{
     histogram::Histogram,
-    telemetry::trace::{Context, Finished, Kind, Started, finished, is_wanted},
+    telemetry::trace::{ActiveSpan, Context, FinishedSpan, Kind, export_span, should_export},
 };
 use pflex_proto::ids::MdmId;
 
 use super::group::ProposeError;
 
 /// Records kept per stage: about one second on a busy leader. A slower proposal is traced with those that remain.
-const KEPT: usize = 4_096;
+const MAX_RECORDS: usize = 4_096;
 
 /// The stage timings of one member's log. Clones share them.
 #[derive(Clone, Default)]
-pub(in crate::raft) struct Steps(Arc<Noted>);
+pub(in crate::raft) struct StageTimings(Arc<Stages>);
 
 #[derive(Default)]
-struct Noted {
+struct Stages {
     /// The entries are readable; replication and the sync can start.
     written: Milestones,
     /// The entries are durable on this member.
@@ -37,12 +37,12 @@ struct Noted {
     committed: Milestones,
     /// The entries are applied, and their proposers are about to be answered.
     applied: Milestones,
-    took: StepTimes,
+    latencies: StageLatencies,
 }
 
 /// Latency histograms of the stages of this member's log.
 #[derive(Debug, Default)]
-pub struct StepTimes {
+pub struct StageLatencies {
     /// Duration of one disk sync, which covers all waiting entries.
     pub sync: Histogram,
     /// Time from appending an entry until this member begins to apply it as committed. Measured for the last entry of
@@ -63,7 +63,7 @@ impl Milestones {
         while noted.back().is_some_and(|(last, _)| *last >= index) {
             noted.pop_back();
         }
-        if noted.len() == KEPT {
+        if noted.len() == MAX_RECORDS {
             noted.pop_front();
         }
         noted.push_back((index, at));
@@ -73,12 +73,12 @@ impl Milestones {
     fn covering(&self, index: u64) -> Option<Instant> {
         let noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let first = noted.partition_point(|(last, _)| *last < index);
-        let known = first > 0 || noted.len() < KEPT;
+        let known = first > 0 || noted.len() < MAX_RECORDS;
         noted.get(first).filter(|_| known).map(|(_, at)| *at)
     }
 }
 
-impl Steps {
+impl StageTimings {
     pub(in crate::raft) fn written(&self, index: u64) {
         self.0.written.reached(index, Instant::now());
     }
@@ -86,7 +86,7 @@ impl Steps {
     /// Records a sync that began at `from`. `index` is the last entry that it made durable, if any.
     pub(in crate::raft) fn synced(&self, index: Option<u64>, from: Instant) {
         let now = Instant::now();
-        self.0.took.sync.record(now.duration_since(from));
+        self.0.latencies.sync.record(now.duration_since(from));
         if let Some(index) = index {
             self.0.synced.reached(index, now);
         }
@@ -101,7 +101,7 @@ impl Steps {
 
     /// Records that the entries up to `index` were applied in a batch that began at `from`.
     pub(in crate::raft) fn applied(&self, index: u64, from: Instant) {
-        let (now, took) = (Instant::now(), &self.0.took);
+        let (now, took) = (Instant::now(), &self.0.latencies);
         self.0.committed.reached(index, from);
         self.0.applied.reached(index, now);
         took.apply.record(now.duration_since(from));
@@ -110,28 +110,28 @@ impl Steps {
         }
     }
 
-    pub(in crate::raft) fn took(&self) -> &StepTimes {
-        &self.0.took
+    pub(in crate::raft) fn latencies(&self) -> &StageLatencies {
+        &self.0.latencies
     }
 
     /// Ends the span of a completed proposal, and emits a child span for each stage if the trace is sampled.
-    pub(in crate::raft) fn proposed(&self, span: Started, index: Option<u64>, error: Option<&ProposeError>) {
-        if let Some(index) = index.filter(|_| is_wanted(span.context(), span.elapsed(), error.is_some())) {
-            self.tell(span.context(), index);
+    pub(in crate::raft) fn proposed(&self, span: ActiveSpan, index: Option<u64>, error: Option<&ProposeError>) {
+        if let Some(index) = index.filter(|_| should_export(span.context(), span.elapsed(), error.is_some())) {
+            self.emit_spans(span.context(), index);
         }
         let attributes = || index.map(|index| ("pflex.raft.index", index.to_string())).into_iter().collect();
         span.end(error.map(ToString::to_string), || ("raft propose", attributes()));
     }
 
-    fn tell(&self, proposal: Context, index: u64) {
+    fn emit_spans(&self, proposal: Context, index: u64) {
         let Some(written) = self.0.written.covering(index) else { return };
         let part = |parent: Context, name: &'static str, from: Instant, to: Option<Instant>, attributes| {
             // Sample the child with its proposal, so that a slow proposal has all its child spans, however short they
             // are.
-            let (context, took) = (parent.child().chosen(), to?.saturating_duration_since(from));
+            let (context, took) = (parent.child().with_sampling(), to?.saturating_duration_since(from));
             let (parent, kind) = (Some(parent), Kind::Internal);
             let name = name.into();
-            finished(Finished { context, parent, name, kind, began: from, took, failure: None, attributes });
+            export_span(FinishedSpan { context, parent, name, kind, began: from, took, failure: None, attributes });
             Some(context)
         };
         let committed = self.0.committed.covering(index);
@@ -171,11 +171,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_ago_is_forgotten_and_not_guessed() {
+    fn an_evicted_milestone_yields_no_time() {
         let (milestones, now) = (Milestones::default(), Instant::now());
-        (0..2 * KEPT as u64).for_each(|index| milestones.reached(index, now));
+        (0..2 * MAX_RECORDS as u64).for_each(|index| milestones.reached(index, now));
         assert_eq!(milestones.covering(5), None);
-        assert_eq!(milestones.covering(2 * KEPT as u64 - 1), Some(now));
-        assert_eq!(milestones.0.lock().unwrap().len(), KEPT);
+        assert_eq!(milestones.covering(2 * MAX_RECORDS as u64 - 1), Some(now));
+        assert_eq!(milestones.0.lock().unwrap().len(), MAX_RECORDS);
     }
 }

@@ -22,12 +22,12 @@ use super::{
 };
 
 /// An open store without a running member. Holds the locks that a running one would.
-pub struct StoppedStore {
+pub struct OfflineStore {
     log: LogStore,
     state: StateStore,
 }
 
-impl StoppedStore {
+impl OfflineStore {
     /// Opens the store in `dir`.
     ///
     /// # Errors

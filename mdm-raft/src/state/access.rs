@@ -8,7 +8,7 @@ use pflex_proto::{
 
 use super::{
     State,
-    limits::{LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFE_MS},
+    limits::{LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS},
     model::{Credential, CredentialId, CredentialKind, Event, Kind, TokenHash, User, UserId},
 };
 
@@ -17,7 +17,7 @@ const OWNER: &str = "owner";
 
 /// An authenticated caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Known {
+pub struct AuthenticatedCaller {
     /// The caller's name in audit events.
     pub name: String,
     /// The caller's effective role.
@@ -29,12 +29,12 @@ pub struct Known {
     /// When the token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
     /// When the login or API key was created, by the wall clock.
-    pub made_at_ms: u64,
+    pub created_at_ms: u64,
 }
 
 /// Why a bearer token was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BearerFlaw {
+pub enum BearerRejection {
     /// This MDM does not know the token. A lagging MDM may not have applied its creation yet.
     Unknown,
     /// The token has expired.
@@ -45,43 +45,53 @@ pub enum BearerFlaw {
 
 impl State {
     /// Returns whether the client API requires authentication.
-    pub fn is_closed(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.closed)
+    pub fn requires_authentication(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.requires_authentication)
     }
 
     /// Authenticates an access token or API key.
     ///
     /// # Errors
-    /// See [`BearerFlaw`].
-    pub fn known(&self, id: CredentialId, hash: TokenHash, now: LogTime) -> Result<Known, BearerFlaw> {
+    /// See [`BearerRejection`].
+    pub fn authenticate(
+        &self,
+        id: CredentialId,
+        hash: TokenHash,
+        now: LogTime,
+    ) -> Result<AuthenticatedCaller, BearerRejection> {
         let credential = self.credential(id, now)?;
         if credential.until.is_some_and(|until| until <= now) {
-            return Err(BearerFlaw::Expired);
+            return Err(BearerRejection::Expired);
         }
         if matches!(credential.kind, CredentialKind::Code) || credential.hash != hash {
-            return Err(BearerFlaw::Unknown);
+            return Err(BearerRejection::Unknown);
         }
-        self.stands_for(credential)
+        self.caller_for(credential)
     }
 
     /// Checks that a login or API key is still valid, for operations that were started with it.
     ///
     /// # Errors
-    /// See [`BearerFlaw`].
-    pub fn is_in_force(&self, id: CredentialId, now: LogTime) -> Result<(), BearerFlaw> {
-        self.stands_for(self.credential(id, now)?).map(drop)
+    /// See [`BearerRejection`].
+    pub fn check_credential_valid(&self, id: CredentialId, now: LogTime) -> Result<(), BearerRejection> {
+        self.caller_for(self.credential(id, now)?).map(drop)
     }
 
     /// Authenticates a refresh token.
     ///
     /// # Errors
-    /// See [`BearerFlaw`].
-    pub fn refreshes(&self, id: CredentialId, hash: TokenHash, now: LogTime) -> Result<Known, BearerFlaw> {
+    /// See [`BearerRejection`].
+    pub fn authenticate_refresh_token(
+        &self,
+        id: CredentialId,
+        hash: TokenHash,
+        now: LogTime,
+    ) -> Result<AuthenticatedCaller, BearerRejection> {
         let credential = self.credential(id, now)?;
         match credential.kind {
-            CredentialKind::Login { refresh, .. } if refresh == hash => self.stands_for(credential),
+            CredentialKind::Login { refresh, .. } if refresh == hash => self.caller_for(credential),
             CredentialKind::Login { .. } | CredentialKind::Key { .. } | CredentialKind::Code => {
-                Err(BearerFlaw::Unknown)
+                Err(BearerRejection::Unknown)
             }
         }
     }
@@ -89,45 +99,50 @@ impl State {
     /// Authenticates a one-time login code.
     ///
     /// # Errors
-    /// See [`BearerFlaw`].
-    pub fn invited(&self, id: CredentialId, hash: TokenHash, now: LogTime) -> Result<Known, BearerFlaw> {
+    /// See [`BearerRejection`].
+    pub fn authenticate_login_code(
+        &self,
+        id: CredentialId,
+        hash: TokenHash,
+        now: LogTime,
+    ) -> Result<AuthenticatedCaller, BearerRejection> {
         let credential = self.credential(id, now)?;
         if credential.kind != CredentialKind::Code || credential.hash != hash {
-            return Err(BearerFlaw::Unknown);
+            return Err(BearerRejection::Unknown);
         }
-        self.stands_for(credential)
+        self.caller_for(credential)
     }
 
-    fn credential(&self, id: CredentialId, now: LogTime) -> Result<&Credential, BearerFlaw> {
-        let credential = self.credentials.get(id).ok_or(BearerFlaw::Unknown)?;
-        if credential.is_over(now) { Err(BearerFlaw::Expired) } else { Ok(credential) }
+    fn credential(&self, id: CredentialId, now: LogTime) -> Result<&Credential, BearerRejection> {
+        let credential = self.credentials.get(id).ok_or(BearerRejection::Unknown)?;
+        if credential.is_expired(now) { Err(BearerRejection::Expired) } else { Ok(credential) }
     }
 
-    fn stands_for(&self, credential: &Credential) -> Result<Known, BearerFlaw> {
+    fn caller_for(&self, credential: &Credential) -> Result<AuthenticatedCaller, BearerRejection> {
         let (name, most) = match credential.user {
             None => (OWNER.to_owned(), Role::Admin),
             Some(id) => match self.users.get(id) {
-                Some(user) if user.disabled => return Err(BearerFlaw::Disabled),
+                Some(user) if user.disabled => return Err(BearerRejection::Disabled),
                 Some(user) => (user.name.clone(), user.role),
-                None => return Err(BearerFlaw::Unknown),
+                None => return Err(BearerRejection::Unknown),
             },
         };
         let (name, role) = match &credential.kind {
             CredentialKind::Key { name: key, role } => (format!("key {key} of {name}"), (*role).min(most)),
             CredentialKind::Login { .. } | CredentialKind::Code => (name, most),
         };
-        Ok(Known {
+        Ok(AuthenticatedCaller {
             name,
             role,
             user: credential.user,
             credential: credential.id,
             until: credential.until,
-            made_at_ms: credential.made_at_ms,
+            created_at_ms: credential.created_at_ms,
         })
     }
 
     /// Returns whether a credential is an API key.
-    pub fn is_key(&self, id: CredentialId) -> bool {
+    pub fn is_api_key(&self, id: CredentialId) -> bool {
         self.credentials.get(id).is_some_and(|one| matches!(one.kind, CredentialKind::Key { .. }))
     }
 
@@ -138,7 +153,7 @@ impl State {
     }
 
     /// Lists the components that registered a non-local address, with that address.
-    pub fn only_found_elsewhere(&self) -> Vec<String> {
+    pub fn remote_components(&self) -> Vec<String> {
         let sds = self.sds.values().map(|sds| (Kind::Sds, &sds.name, sds.registration.as_ref()));
         let sdcs = self.sdcs.values().map(|sdc| (Kind::Sdc, &sdc.name, sdc.registration.as_ref()));
         let nodes = self.nodes.values().map(|node| (node.component.kind, &node.name, Some(&node.registration)));
@@ -168,8 +183,8 @@ impl State {
     }
 
     /// Returns the credentials that have not expired by log time, oldest first.
-    pub fn good_credentials(&self, now: LogTime) -> impl Iterator<Item = &Credential> {
-        self.credentials.values().filter(move |credential| !credential.is_over(now))
+    pub fn unexpired_credentials(&self, now: LogTime) -> impl Iterator<Item = &Credential> {
+        self.credentials.values().filter(move |credential| !credential.is_expired(now))
     }
 
     /// Returns when a credential expires by the wall clock, which unlike log time keeps running while the cluster is
@@ -177,11 +192,11 @@ impl State {
     /// not delete anything.
     pub fn credential_wall_expiry(&self, id: CredentialId, lifetime_ms: Option<u64>) -> Option<u64> {
         let credential = self.credentials.get(id)?;
-        let after = |ms: u64| credential.made_at_ms.saturating_add(ms);
+        let after = |ms: u64| credential.created_at_ms.saturating_add(ms);
         match credential.kind {
             CredentialKind::Code => Some(after(LOGIN_CODE_MS)),
             CredentialKind::Key { .. } => {
-                lifetime_ms.map(after).or_else(|| self.wall_expiry(id.0, credential.made_at_ms, credential.until?))
+                lifetime_ms.map(after).or_else(|| self.wall_expiry(id.0, credential.created_at_ms, credential.until?))
             }
             CredentialKind::Login { until, .. } => {
                 let idle = || {
@@ -189,7 +204,7 @@ impl State {
                     let mut since_login = self.events.range(Revision(id.0)..).rev();
                     since_login.find(|event| event.at.get() <= last_used).map(|event| wall_time(event, until))
                 };
-                Some(lifetime_ms.map(after).or_else(idle).unwrap_or(u64::MAX).min(after(LOGIN_LIFE_MS)))
+                Some(lifetime_ms.map(after).or_else(idle).unwrap_or(u64::MAX).min(after(LOGIN_LIFETIME_MS)))
             }
         }
     }

@@ -31,13 +31,13 @@ use super::model::Pg;
 
 impl Pg {
     /// Returns the replicas that have all acknowledged writes.
-    pub fn complete(&self) -> &[Member] {
+    pub fn complete_replicas(&self) -> &[Member] {
         if self.holders.is_empty() { &self.config.in_sync } else { &self.holders }
     }
 
     /// Returns whether the replica on `device`, alive or not, has all acknowledged writes and so must be kept.
     pub fn is_complete_on(&self, device: DeviceId) -> bool {
-        self.complete().iter().any(|member| member.device == device)
+        self.complete_replicas().iter().any(|member| member.device == device)
     }
 
     /// Returns whether the primary may serve: the configuration is activated or needs no activation.
@@ -46,12 +46,12 @@ impl Pg {
     }
 
     /// Returns the holders outside the in-sync set, which can still be chosen as primary.
-    pub fn fallback(&self) -> impl Iterator<Item = &Member> {
+    pub fn fallback_replicas(&self) -> impl Iterator<Item = &Member> {
         self.holders.iter().filter(|member| self.config.member(member.device).is_none())
     }
 
     /// Updates the holders after a configuration change. `before` lists the replicas that had all acknowledged writes.
-    pub(super) fn carry_holders(&mut self, before: Vec<Member>) {
+    pub(super) fn update_holders(&mut self, before: Vec<Member>) {
         let (in_sync, replicas) = (&self.config.in_sync, &self.replicas);
         self.holders = before;
         self.holders.retain(|holder| replicas.contains(&holder.device));
@@ -67,7 +67,7 @@ impl Pg {
     }
 
     /// Removes a replica that lacks committed writes from the holders, so that it cannot be chosen (S26).
-    pub(super) fn no_holder(&mut self, device: DeviceId) {
+    pub(super) fn remove_holder(&mut self, device: DeviceId) {
         if self.holders.is_empty() {
             return;
         }
@@ -80,17 +80,17 @@ impl Pg {
     /// Marks the configuration as activated.
     pub(super) fn activate(&mut self) {
         self.holders.clear();
-        self.drop_forgetful();
+        self.prune_lost_unflushed();
     }
 
     /// Prunes `forgot` (S14). In-sync replicas of a served PG are the new baseline, and incomplete replicas are
     /// irrelevant.
-    pub(super) fn drop_forgetful(&mut self) {
-        let mut forgot = std::mem::take(&mut self.forgot);
+    pub(super) fn prune_lost_unflushed(&mut self) {
+        let mut forgot = std::mem::take(&mut self.lost_unflushed);
         forgot.retain(|device| match self.config.member(*device) {
             Some(_in_sync) => self.config.primary.is_none(),
             None => self.is_complete_on(*device),
         });
-        self.forgot = forgot;
+        self.lost_unflushed = forgot;
     }
 }

@@ -6,7 +6,7 @@ use pflex_proto::ids::{DeviceId, DomainId, PoolId, Revision, SdcId, SdsId, Volum
 
 use super::{
     State,
-    model::{Device, Domain, Mapping, OpenCut, Pg, Pool, Sdc, Sds, Volume, VolumeTree},
+    model::{Device, Domain, Mapping, OpenBarrier, Pg, Pool, Sdc, Sds, Volume, VolumeTree},
     rows::cluster::ConfigRow,
 };
 
@@ -37,7 +37,7 @@ pub enum MapChange {
     /// A volume tree.
     Tree(VolumeTree),
     /// A volume with all its mappings and its open snapshot barrier.
-    Volume(Volume, Vec<Mapping>, Option<OpenCut>),
+    Volume(Volume, Vec<Mapping>, Option<OpenBarrier>),
     /// An object was removed. Removing a pool also removes its placement groups.
     Removed(ObjectRef),
     /// A recovery is over (S19).
@@ -90,20 +90,20 @@ impl State {
         });
         changes.extend(pgs.filter_map(|(_, _, now)| now.cloned().map(MapChange::Pg)));
         // A volume's update includes its mappings and the state of its snapshot barrier.
-        let cuts = self.cuts.changes().filter_map(|(.., now)| now).flat_map(|cut| &cut.volumes);
+        let barriers = self.barriers.changes().filter_map(|(.., now)| now).flat_map(|barrier| &barrier.volumes);
         let volumes: BTreeSet<VolumeId> = self
             .volumes
             .changes()
             .filter(|(_, before, now)| before.zip(*now).is_none_or(|(before, now)| !before.differs_in_data_only(now)))
             .map(|(id, ..)| id)
             .chain(self.mappings.changes().map(|((volume, _), ..)| volume))
-            .chain(cuts.map(|one| one.volume))
+            .chain(barriers.map(|one| one.volume))
             .collect();
         for id in volumes {
             match self.volumes.get(id) {
                 Some(volume) => {
                     let mappings = self.mappings_of(id).cloned().collect();
-                    changes.push(MapChange::Volume(volume.clone(), mappings, self.open_cut_of(volume)));
+                    changes.push(MapChange::Volume(volume.clone(), mappings, self.open_barrier_of(volume)));
                 }
                 None => removed.push(MapChange::Removed(ObjectRef::Volume(id))),
             }

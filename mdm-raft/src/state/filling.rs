@@ -3,18 +3,18 @@
 use pflex_common::size::format_size;
 
 use super::{
-    Cause, PoolRoom, State,
-    model::{Filling, Fullness, Pool, Setting},
+    Cause, PoolHeadroom, State,
+    model::{Fullness, FullnessWarning, Pool, Setting},
 };
 
 /// Hysteresis: usage must fall this many percentage points below a threshold before the level drops, so that it does
 /// not flap.
-const BACK_BY_PERCENT: u32 = 2;
+const HYSTERESIS_PERCENT: u32 = 2;
 
 impl State {
     /// Returns the pool's fullness level given the space `left`, or `None` if it is below all thresholds.
-    pub fn filling(&self, pool: &Pool, left: PoolRoom) -> Option<Filling> {
-        let PoolRoom { device, percent, writable } = left;
+    pub fn fullness_warning(&self, pool: &Pool, left: PoolHeadroom) -> Option<FullnessWarning> {
+        let PoolHeadroom { device, percent, writable } = left;
         let limit = |setting| u32::try_from(self.settings().get(setting)).unwrap_or(100);
         let stage = |percent: u32| match percent {
             percent if percent >= 100 => Some(Fullness::Full),
@@ -22,17 +22,17 @@ impl State {
             percent if percent >= limit(Setting::PoolFilling) => Some(Fullness::Filling),
             _ => None,
         };
-        let known = pool.filling.map(|filling| filling.stage);
+        let known = pool.fullness.map(|filling| filling.stage);
         let now = stage(percent);
-        // Lower the level only if it would still be lower with `BACK_BY_PERCENT` more usage.
-        let stage = if now < known { stage(percent + BACK_BY_PERCENT).min(known) } else { now }?;
-        Some(Filling { stage, percent, device, writable })
+        // Lower the level only if it would still be lower with `HYSTERESIS_PERCENT` more usage.
+        let stage = if now < known { stage(percent + HYSTERESIS_PERCENT).min(known) } else { now }?;
+        Some(FullnessWarning { stage, percent, device, writable })
     }
 }
 
-impl Filling {
+impl FullnessWarning {
     /// Returns the message for operators.
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         let Self { stage, percent, device, writable } = self;
         let help = "add devices, delete volumes or snapshots, or run fstrim on the clients";
         let left = format_size(writable.get());
@@ -53,8 +53,10 @@ impl Filling {
 }
 
 /// Returns the `pflex why` causes for a pool's logged fullness level and placement problem.
-pub(super) fn room_causes(pool: &Pool) -> impl Iterator<Item = Cause> {
-    let words =
-        [pool.filling.map(|filling| filling.words()), pool.no_place.map(|no_place| no_place.words().to_owned())];
+pub(super) fn capacity_causes(pool: &Pool) -> impl Iterator<Item = Cause> {
+    let words = [
+        pool.fullness.map(|filling| filling.describe()),
+        pool.placement_problem.map(|no_place| no_place.describe().to_owned()),
+    ];
     words.into_iter().flatten().map(|words| Cause { what: format!("pool {}: {words}", pool.name), revision: None })
 }

@@ -8,46 +8,46 @@ use pflex_proto::ids::{DeviceId, LogTime, PoolId};
 
 use super::{
     State,
-    model::{Device, NoPlace, Pg, Pool, Setting},
+    model::{Device, Pg, PlacementProblem, Pool, Setting},
 };
 use crate::placement::{Candidate, FaultDomain};
 
 /// What will happen to a missing replica whose device is out of service or full.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Outlook {
+pub enum RebuildOutlook {
     /// The leader assigns a new target at its next scan.
     Due,
     /// A new target is due, but all moves are suspended.
-    Held(Hold),
+    Suspended(MoveSuspension),
     /// A new target is assigned in this many milliseconds, unless the device returns first.
-    Later(u64),
+    Delayed(u64),
     /// The replica stays assigned because its SDS is in maintenance.
     Maintenance,
     /// No device in service is outside the fault domains of the placement group's (PG's) other replicas (I5).
-    NoDomain,
+    NoFaultDomain,
     /// All eligible devices recently ran out of space. A target is assigned once one has space.
-    NoRoomElsewhere,
+    NoSpaceElsewhere,
     /// The PG is not being served, so no primary can resync a new replica.
-    Unserved,
+    NoPrimary,
     /// The replica's device is in service but recently ran out of space. A new target is assigned once another device
     /// has space.
-    NoRoom,
+    NoSpace,
 }
 
 /// Why all replica moves are suspended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Hold {
+pub enum MoveSuspension {
     /// A recovery is in progress, and replica locations are known only when it ends (S19).
     Recovery,
     /// The mass-failure guard triggered recently (S23): the silent servers may all be alive.
-    Brake,
+    MassFailureGuard,
 }
 
-impl fmt::Display for Hold {
+impl fmt::Display for MoveSuspension {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Recovery => "the cluster is recovering from a backup",
-            Self::Brake => {
+            Self::MassFailureGuard => {
                 "the mass-failure guard is on: over half of the servers stopped sending heartbeats within the last \
                  minute"
             }
@@ -56,12 +56,12 @@ impl fmt::Display for Hold {
 }
 
 /// Formats the end of a sentence about the replicas on a device.
-impl fmt::Display for Outlook {
+impl fmt::Display for RebuildOutlook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Due => f.write_str("rebuild on other devices is starting"),
-            Self::Held(hold) => write!(f, "rebuild is suspended: {hold}"),
-            Self::Later(ms) => {
+            Self::Suspended(hold) => write!(f, "rebuild is suspended: {hold}"),
+            Self::Delayed(ms) => {
                 write!(
                     f,
                     "rebuild on other devices starts in {} (rebuild.delay_ms)",
@@ -69,113 +69,126 @@ impl fmt::Display for Outlook {
                 )
             }
             Self::Maintenance => f.write_str("not rebuilt while its server is in maintenance"),
-            Self::NoDomain => f.write_str("no other fault domain has a device in service"),
-            Self::NoRoomElsewhere => f.write_str("no other device has free space"),
-            Self::Unserved => f.write_str("its placement group has no primary"),
-            Self::NoRoom => f.write_str("its device recently ran out of space, and no other eligible device has any"),
+            Self::NoFaultDomain => f.write_str("no other fault domain has a device in service"),
+            Self::NoSpaceElsewhere => f.write_str("no other device has free space"),
+            Self::NoPrimary => f.write_str("its placement group has no primary"),
+            Self::NoSpace => f.write_str("its device recently ran out of space, and no other eligible device has any"),
         }
     }
 }
 
 /// The devices that can receive a pool's replicas.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct ReplicaTargets {
     /// The pool's eligible devices in service.
     pub candidates: Vec<Candidate>,
     /// Candidates that receive no replicas for now, because they recently ran out of space.
-    pub without_room: BTreeSet<DeviceId>,
+    pub out_of_space: BTreeSet<DeviceId>,
     /// The fault domains that have a candidate with space.
     domains: BTreeSet<FaultDomain>,
     all_domains: BTreeSet<FaultDomain>,
-    hold: Option<Hold>,
+    suspension: Option<MoveSuspension>,
     now: LogTime,
     delay_ms: u64,
 }
 
 impl State {
     /// Returns the devices that can receive a pool's replicas at `now`.
-    pub fn places_of(&self, pool: PoolId, now: LogTime) -> Places {
+    pub fn replica_targets(&self, pool: PoolId, now: LogTime) -> ReplicaTargets {
         let candidates = self.candidates(pool);
-        let brake = self.eviction_hold().filter(|hold| hold.is_recent(now)).map(|_| Hold::Brake);
-        let full = |device: &DeviceId| self.devices.get(*device).is_some_and(|row| row.without_room(now).is_some());
-        let without_room: BTreeSet<DeviceId> =
+        let brake = self.eviction_hold().filter(|hold| hold.is_recent(now)).map(|_| MoveSuspension::MassFailureGuard);
+        let full =
+            |device: &DeviceId| self.devices.get(*device).is_some_and(|row| row.out_of_space_until(now).is_some());
+        let out_of_space: BTreeSet<DeviceId> =
             candidates.iter().map(|candidate| candidate.device).filter(full).collect();
-        let has_room = |candidate: &&Candidate| !without_room.contains(&candidate.device);
-        Places {
+        let has_room = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
+        ReplicaTargets {
             domains: candidates.iter().filter(has_room).map(|candidate| candidate.domain).collect(),
             all_domains: candidates.iter().map(|candidate| candidate.domain).collect(),
             candidates,
-            without_room,
-            hold: if self.is_recovering() { Some(Hold::Recovery) } else { brake },
+            out_of_space,
+            suspension: if self.is_recovering() { Some(MoveSuspension::Recovery) } else { brake },
             now,
             delay_ms: self.settings().get(Setting::RebuildDelay),
         }
     }
 
     /// Returns what will happen to a PG's replica on `device`, or `None` if the replica needs no new target.
-    pub fn outlook(&self, pg: &Pg, device: DeviceId, places: &Places) -> Option<Outlook> {
+    pub fn rebuild_outlook(
+        &self,
+        pg: &Pg,
+        device: DeviceId,
+        replica_targets: &ReplicaTargets,
+    ) -> Option<RebuildOutlook> {
         let lost = self.devices.get(device)?;
         if lost.alive {
-            let missing = pg.missing().any(|missing| missing == device);
-            let full = missing && places.without_room.contains(&device) && !self.has_another_domain(pg, device, places);
-            return full.then_some(Outlook::NoRoom);
+            let missing = pg.missing_replicas().any(|missing| missing == device);
+            let full = missing
+                && replica_targets.out_of_space.contains(&device)
+                && !self.has_spare_fault_domain(pg, device, replica_targets);
+            return full.then_some(RebuildOutlook::NoSpace);
         }
         // The source of a move already has a target that is being resynced.
         if pg.config.member(device).is_some() || pg.leaving == Some(device) {
             return None;
         }
         Some(if pg.config.primary.is_none() {
-            Outlook::Unserved
+            RebuildOutlook::NoPrimary
         } else if self.is_in_maintenance(lost.sds) {
-            Outlook::Maintenance
-        } else if !self.has_another_domain(pg, device, places) {
-            match self.has_another_of(pg, device, &places.all_domains) {
-                true => Outlook::NoRoomElsewhere,
-                false => Outlook::NoDomain,
+            RebuildOutlook::Maintenance
+        } else if !self.has_spare_fault_domain(pg, device, replica_targets) {
+            match self.has_spare_fault_domain_in(pg, device, &replica_targets.all_domains) {
+                true => RebuildOutlook::NoSpaceElsewhere,
+                false => RebuildOutlook::NoFaultDomain,
             }
         } else {
-            match (places.wait_ms(lost), places.hold) {
-                (0, Some(hold)) => Outlook::Held(hold),
+            match (replica_targets.wait_ms(lost), replica_targets.suspension) {
+                (0, Some(hold)) => RebuildOutlook::Suspended(hold),
                 // S11: a holder stays assigned until activation, and the primary serves nothing before that.
-                (0, None) if pg.is_complete_on(device) => Outlook::Unserved,
-                (0, None) => Outlook::Due,
-                (wait, _) => Outlook::Later(wait),
+                (0, None) if pg.is_complete_on(device) => RebuildOutlook::NoPrimary,
+                (0, None) => RebuildOutlook::Due,
+                (wait, _) => RebuildOutlook::Delayed(wait),
             }
         })
     }
 
-    pub(super) fn has_another_domain(&self, pg: &Pg, device: DeviceId, places: &Places) -> bool {
-        self.has_another_of(pg, device, &places.domains)
+    pub(super) fn has_spare_fault_domain(&self, pg: &Pg, device: DeviceId, replica_targets: &ReplicaTargets) -> bool {
+        self.has_spare_fault_domain_in(pg, device, &replica_targets.domains)
     }
 
-    fn has_another_of(&self, pg: &Pg, device: DeviceId, domains: &BTreeSet<FaultDomain>) -> bool {
+    fn has_spare_fault_domain_in(&self, pg: &Pg, device: DeviceId, domains: &BTreeSet<FaultDomain>) -> bool {
         let others = pg.replicas.iter().filter(|other| **other != device).filter_map(|other| self.devices.get(*other));
         let taken: BTreeSet<FaultDomain> =
-            others.map(|other| self.domain_of(other)).filter(|domain| domains.contains(domain)).collect();
+            others.map(|other| self.fault_domain_of(other)).filter(|domain| domains.contains(domain)).collect();
         taken.len() < domains.len()
     }
 
     /// Returns what a pool lacks to rebuild its missing replicas, and how many replicas wait for it. The warning stays
     /// until no replica is missing, so that retrying a full device does not clear it. Replicas within the rebuild delay
     /// are not counted.
-    pub fn no_place(&self, pool: &Pool, now: LogTime) -> Option<(NoPlace, u64)> {
+    pub fn placement_problem(&self, pool: &Pool, now: LogTime) -> Option<(PlacementProblem, u64)> {
         let missing = self.missing_in(pool.id)?;
-        let known = pool.no_place.map(|no_place| (no_place, 0));
-        let asks =
-            |id: &DeviceId| self.devices.get(*id).is_some_and(|row| !row.alive || row.without_room(now).is_some());
-        if self.is_recovering() || !missing.copies.keys().any(asks) {
+        let known = pool.placement_problem.map(|no_place| (no_place, 0));
+        let asks = |id: &DeviceId| {
+            self.devices.get(*id).is_some_and(|row| !row.alive || row.out_of_space_until(now).is_some())
+        };
+        if self.is_recovering() || !missing.by_device.keys().any(asks) {
             return known;
         }
-        let places = self.places_of(pool.id, now);
+        let replica_targets = self.replica_targets(pool.id, now);
         let (mut domain, mut room) = (0, 0);
         for pg in self.pgs_of(pool.id) {
-            for device in pg.missing() {
-                let due = self.devices.get(device).is_some_and(|row| row.alive || places.wait_ms(row) == 0);
-                match self.outlook(pg, device, &places).filter(|_| due) {
-                    Some(Outlook::NoDomain) => domain += 1,
-                    Some(Outlook::NoRoom | Outlook::NoRoomElsewhere) => room += 1,
+            for device in pg.missing_replicas() {
+                let due = self.devices.get(device).is_some_and(|row| row.alive || replica_targets.wait_ms(row) == 0);
+                match self.rebuild_outlook(pg, device, &replica_targets).filter(|_| due) {
+                    Some(RebuildOutlook::NoFaultDomain) => domain += 1,
+                    Some(RebuildOutlook::NoSpace | RebuildOutlook::NoSpaceElsewhere) => room += 1,
                     Some(
-                        Outlook::Due | Outlook::Held(_) | Outlook::Later(_) | Outlook::Maintenance | Outlook::Unserved,
+                        RebuildOutlook::Due
+                        | RebuildOutlook::Suspended(_)
+                        | RebuildOutlook::Delayed(_)
+                        | RebuildOutlook::Maintenance
+                        | RebuildOutlook::NoPrimary,
                     )
                     | None => {}
                 }
@@ -183,21 +196,21 @@ impl State {
         }
         match (domain, room) {
             (0, 0) => known,
-            (0, room) => Some((NoPlace::Room, room)),
-            (domain, room) => Some((NoPlace::Domain, domain + room)),
+            (0, room) => Some((PlacementProblem::NoSpace, room)),
+            (domain, room) => Some((PlacementProblem::NoFaultDomain, domain + room)),
         }
     }
 }
 
-impl NoPlace {
+impl PlacementProblem {
     /// Returns the message for the pool: why replicas stay missing, and the remedy.
-    pub const fn words(self) -> &'static str {
+    pub const fn describe(self) -> &'static str {
         match self {
-            Self::Domain => {
+            Self::NoFaultDomain => {
                 "missing replicas have no target: no other fault domain has a device in service; restart the \
                      servers that are down, or add a server"
             }
-            Self::Room => {
+            Self::NoSpace => {
                 "missing replicas have no target: no eligible device has free space; add devices or servers, \
                      delete volumes, or run fstrim on the clients"
             }
@@ -205,25 +218,25 @@ impl NoPlace {
     }
 }
 
-impl Places {
+impl ReplicaTargets {
     /// Returns the candidates that can receive replicas now.
-    pub fn with_room(&self) -> Vec<Candidate> {
-        let has_room = |candidate: &&Candidate| !self.without_room.contains(&candidate.device);
+    pub fn with_space(&self) -> Vec<Candidate> {
+        let has_room = |candidate: &&Candidate| !self.out_of_space.contains(&candidate.device);
         self.candidates.iter().filter(has_room).copied().collect()
     }
 
     /// Returns why moves are suspended, if they are.
-    pub const fn hold(&self) -> Option<Hold> {
-        self.hold
+    pub const fn suspension(&self) -> Option<MoveSuspension> {
+        self.suspension
     }
 
     /// Returns the remaining rebuild delay for a lost device. It is 0 for a draining device, and for rows without
-    /// `lost_at`.
+    /// `down_since`.
     fn wait_ms(&self, lost: &Device) -> u64 {
         if lost.draining.is_some() {
             return 0;
         }
-        let due = lost.lost_at.map_or(0, |at| at.get().saturating_add(self.delay_ms));
+        let due = lost.down_since.map_or(0, |at| at.get().saturating_add(self.delay_ms));
         due.saturating_sub(self.now.get())
     }
 }

@@ -1,7 +1,7 @@
 //! Job tracking. A rebuild is open while any placement group (PG) of a pool lacks a replica, a drain while draining
 //! devices hold replicas, and a rebalance while other replica moves are running or planned.
 //!
-//! No command opens or updates rebuild and drain jobs. `follow_jobs` runs at the end of each apply and derives them
+//! No command opens or updates rebuild and drain jobs. `update_jobs` runs at the end of each apply and derives them
 //! from the changed PGs, so they match the state on every MDM, and progress needs no log entries. For a rebalance, the
 //! planner adds the number of pending moves to each batch of moves that it starts.
 
@@ -11,34 +11,34 @@ use pflex_common::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PoolId};
 
 use super::{
-    Hold, Outlook, State,
-    limits::{MAX_JOB_WHY_BYTES, MAX_JOBS_KEPT},
-    missing::Missing,
+    MoveSuspension, RebuildOutlook, State,
+    limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
+    missing::MissingReplicas,
     model::{Device, EventPart, Job, JobId, JobKind, JobState, Moment, Pg},
     rows::cluster::ConfigRow,
 };
 
 /// Maximum number of items listed individually in an event.
-const LISTED: usize = 4;
+const MAX_LISTED: usize = 4;
 /// Maximum number of job parts in an event, so that a command that affects a thousand pools does not create a 100 KB
 /// row.
 const MAX_PARTS: usize = 64;
 
 /// The progress that the current command made in one pool.
 #[derive(Clone, Copy, Default)]
-struct Done {
+struct Progress {
     /// PGs that became fully redundant.
-    mended: u64,
+    rebuilt: u64,
     /// PGs whose last replica left the draining devices.
     drained: u64,
     /// PGs that completed a rebalance move.
     moved: u64,
 }
 
-impl Done {
-    const fn of(self, kind: JobKind) -> u64 {
+impl Progress {
+    const fn for_kind(self, kind: JobKind) -> u64 {
         match kind {
-            JobKind::Rebuild => self.mended,
+            JobKind::Rebuild => self.rebuilt,
             JobKind::Drain => self.drained,
             JobKind::Rebalance => self.moved,
         }
@@ -70,47 +70,54 @@ impl State {
     pub fn job_waits_for(&self, job: &Job, now: LogTime) -> Vec<String> {
         let waits = match job.kind {
             JobKind::Rebuild => return self.rebuild_waits_for(job.pool, now),
-            JobKind::Drain => self.drain_waits_for(job.pool, &self.places_of(job.pool, now)),
+            JobKind::Drain => self.drain_waits_for(job.pool, &self.replica_targets(job.pool, now)),
             JobKind::Rebalance => self.balance_waits_for(job.pool, now),
         };
-        self.paused_words(job.pool).into_iter().chain(waits).collect()
+        self.describe_pause(job.pool).into_iter().chain(waits).collect()
     }
 
-    fn paused_words(&self, pool: PoolId) -> Option<String> {
+    fn describe_pause(&self, pool: PoolId) -> Option<String> {
         let paused = self.pools.get(pool).is_some_and(|pool| pool.rebuild.paused);
         paused.then(|| "rebuilds are paused (`pflex rebuild resume`)".to_owned())
     }
 
     /// Returns the missing replicas of a pool, or `None` if all its PGs are fully redundant.
-    pub fn missing_in(&self, pool: PoolId) -> Option<&Missing> {
-        self.sums.missing.get(&pool)
+    pub fn missing_in(&self, pool: PoolId) -> Option<&MissingReplicas> {
+        self.totals.missing.get(&pool)
     }
 
     /// Returns the distinct reasons why a pool's missing replicas cannot be resynced.
     pub fn rebuild_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
         let Some(missing) = self.missing_in(pool) else { return Vec::new() };
         if self.is_recovering() {
-            return vec![Hold::Recovery.to_string()];
+            return vec![MoveSuspension::Recovery.to_string()];
         }
-        let mut lost: BTreeMap<String, BTreeMap<Outlook, u32>> = BTreeMap::new();
-        let mut unserved: u64 =
-            missing.copies.iter().filter(|(id, _)| self.device_alive(**id)).map(|(_, copies)| copies.unserved()).sum();
-        let told =
-            |id: &DeviceId| self.devices.get(*id).is_some_and(|row| !row.alive || row.without_room(now).is_some());
-        if missing.copies.keys().any(told) {
-            let places = self.places_of(pool, now);
+        let mut lost: BTreeMap<String, BTreeMap<RebuildOutlook, u32>> = BTreeMap::new();
+        let mut unserved: u64 = missing
+            .by_device
+            .iter()
+            .filter(|(id, _)| self.device_alive(**id))
+            .map(|(_, copies)| copies.unserved())
+            .sum();
+        let told = |id: &DeviceId| {
+            self.devices.get(*id).is_some_and(|row| !row.alive || row.out_of_space_until(now).is_some())
+        };
+        if missing.by_device.keys().any(told) {
+            let replica_targets = self.replica_targets(pool, now);
             for pg in self.pgs_of(pool) {
-                for (device, outlook) in pg.missing().filter_map(|id| Some((id, self.outlook(pg, id, &places)?))) {
-                    let told = lost.entry(self.out_of_service_words(device)).or_default();
+                for (device, outlook) in
+                    pg.missing_replicas().filter_map(|id| Some((id, self.rebuild_outlook(pg, id, &replica_targets)?)))
+                {
+                    let told = lost.entry(self.describe_down_device(device)).or_default();
                     match outlook {
-                        Outlook::Unserved => unserved += 1,
+                        RebuildOutlook::NoPrimary => unserved += 1,
                         other => *told.entry(other).or_default() += 1,
                     }
                 }
             }
         }
-        let mut waits: Vec<String> = self.paused_words(pool).into_iter().collect();
-        waits.extend(lost.iter().map(|(who, outlooks)| waits_words(who, outlooks)));
+        let mut waits: Vec<String> = self.describe_pause(pool).into_iter().collect();
+        waits.extend(lost.iter().map(|(who, outlooks)| describe_wait(who, outlooks)));
         if unserved > 0 {
             let copies =
                 if unserved == 1 { "1 replica belongs".to_owned() } else { format!("{unserved} replicas belong") };
@@ -124,7 +131,7 @@ impl State {
     }
 
     /// Describes why a device cannot be resynced, naming its server if the whole server is down.
-    fn out_of_service_words(&self, id: DeviceId) -> String {
+    fn describe_down_device(&self, id: DeviceId) -> String {
         let sds = self.devices.get(id).and_then(|device| self.sds.get(device.sds));
         match sds {
             Some(sds) if self.device_alive(id) => {
@@ -138,11 +145,11 @@ impl State {
     }
 
     /// Returns `Running` if some missing replica can be resynced: its device is in service and its PG has a primary.
-    fn rebuild_state(&self, missing: &Missing) -> JobState {
-        let fillable = |(device, copies): (_, &super::missing::Copies)| {
+    fn rebuild_state(&self, missing: &MissingReplicas) -> JobState {
+        let fillable = |(device, copies): (_, &super::missing::MissingOnDevice)| {
             copies.served > 0 && self.devices.get(device).is_some_and(|device| device.alive)
         };
-        let running = missing.copies.iter().any(|(device, copies)| fillable((*device, copies)));
+        let running = missing.by_device.iter().any(|(device, copies)| fillable((*device, copies)));
         if running { JobState::Running } else { JobState::Waiting }
     }
 
@@ -152,7 +159,7 @@ impl State {
         match kind {
             JobKind::Rebuild => {
                 let missing = self.missing_in(pool)?;
-                Some((missing.groups, self.rebuild_state(missing)))
+                Some((missing.pgs, self.rebuild_state(missing)))
             }
             JobKind::Drain => {
                 let left = self.pgs_of(pool).filter(|pg| self.is_on_draining(pg)).count();
@@ -169,17 +176,18 @@ impl State {
     }
 
     fn is_on_draining(&self, pg: &Pg) -> bool {
-        let draining = self.sums.draining.get(&pg.id.pool);
+        let draining = self.totals.draining.get(&pg.id.pool);
         draining.is_some_and(|devices| pg.replicas.iter().any(|device| devices.contains(device)))
     }
 
-    /// Updates the jobs from the PGs and devices that the current command changed. `self.sums` must be up to date.
-    pub(super) fn follow_jobs(&mut self, now: Moment) {
-        let mut hit: BTreeMap<PoolId, Done> = BTreeMap::new();
+    /// Updates the jobs from the PGs and devices that the current command changed. `self.totals` must be up to date.
+    pub(super) fn update_jobs(&mut self, now: Moment) {
+        let mut hit: BTreeMap<PoolId, Progress> = BTreeMap::new();
         for (PgId { pool, .. }, before, after) in self.pgs.changes() {
             let done = hit.entry(pool).or_default();
-            let mended = before.is_some_and(|pg| !pg.is_whole()) && after.is_none_or(|pg| pg.is_whole());
-            done.mended += u64::from(mended);
+            let mended =
+                before.is_some_and(|pg| !pg.is_fully_redundant()) && after.is_none_or(|pg| pg.is_fully_redundant());
+            done.rebuilt += u64::from(mended);
             let drains = |pg: &Pg| self.is_on_draining(pg);
             done.drained += u64::from(before.is_some_and(drains) && !after.is_some_and(drains));
             let left = before.and_then(|pg| pg.leaving).filter(|device| !self.is_draining(*device));
@@ -187,7 +195,8 @@ impl State {
             done.moved += u64::from(moved);
         }
         for (_, before, after) in self.devices.changes() {
-            let told = |row: Option<&Device>| row.map(|row| (row.alive, row.draining.is_some(), row.pool, row.owed));
+            let told =
+                |row: Option<&Device>| row.map(|row| (row.alive, row.draining.is_some(), row.pool, row.needs_refill));
             if told(before) != told(after) {
                 for pool in [before, after].into_iter().filter_map(|device| device?.pool) {
                     hit.entry(pool).or_default();
@@ -200,37 +209,37 @@ impl State {
         let mut news = Vec::new();
         for (pool, done) in hit {
             let Some(name) = self.pools.get(pool).map(|row| row.name.clone()) else {
-                self.forget_jobs(pool);
+                self.remove_jobs(pool);
                 continue;
             };
-            self.plan_what_is_owed(pool, now);
+            self.begin_refill(pool, now);
             for kind in JobKind::ALL {
-                news.extend(self.follow_job(pool, &name, kind, done.of(kind), now));
+                news.extend(self.update_job(pool, &name, kind, done.for_kind(kind), now));
             }
         }
         self.add_to_event(now, news);
     }
 
     /// Opens, advances or finishes a job. Returns an audit event part if the job was opened or finished.
-    fn follow_job(&mut self, pool: PoolId, name: &str, kind: JobKind, done: u64, now: Moment) -> Option<EventPart> {
+    fn update_job(&mut self, pool: PoolId, name: &str, kind: JobKind, done: u64, now: Moment) -> Option<EventPart> {
         let part =
             |what: &str, told| EventPart { kind: format!("{kind}.{what}"), object: format!("pool {name}"), what: told };
         let open = self.open_job(pool, kind).cloned();
         match (open, self.work_left(pool, kind)) {
             (None, None) => None,
             (None, Some((groups_left, state))) => {
-                let why = self.why_opened(now);
+                let why = self.job_reason(now);
                 let job = self.begin_job(pool, kind, (groups_left, state), now, why);
                 Some(part("begin", format!("{kind} {job} of pool {name} started for {groups_left} PGs ({state})")))
             }
             (Some(job), Some((groups_left, state))) => {
-                self.advance(&job, groups_left, done, state, now);
+                self.advance_job(&job, groups_left, done, state, now);
                 None
             }
             (Some(job), None) => {
-                self.advance(&job, 0, done, JobState::Done, now);
+                self.advance_job(&job, 0, done, JobState::Done, now);
                 if kind == JobKind::Rebalance {
-                    self.owes_nothing(pool, Device::is_here);
+                    self.clear_refill(pool, Device::accepts_replicas);
                 }
                 let took = format_ms(now.at.get().saturating_sub(job.opened.at.get()));
                 Some(part("done", format!("{kind} {} of pool {name} finished after {took}", job.id)))
@@ -239,20 +248,22 @@ impl State {
     }
 
     /// Returns the pool's devices that are back in service after a protected maintenance and are due to be refilled.
-    fn owed_in(&self, pool: PoolId) -> impl Iterator<Item = &Device> {
+    fn devices_to_refill(&self, pool: PoolId) -> impl Iterator<Item = &Device> {
         let holds = self.pools.get(pool).is_some_and(|pool| pool.used) && !self.is_recovering();
         let devices = self.devices.values().filter(move |device| holds && device.pool == Some(pool));
-        devices.filter(|device| device.owed && device.is_here())
+        devices.filter(|device| device.needs_refill && device.accepts_replicas())
     }
 
     /// Opens a rebalance to refill devices after a protected maintenance; the planner determines the number of moves. A
     /// rebalance that was planned before such a device returned stays open until it is planned again.
-    fn plan_what_is_owed(&mut self, pool: PoolId, now: Moment) {
-        if self.owed_in(pool).next().is_some() && self.open_job(pool, JobKind::Rebalance).is_none() {
+    fn begin_refill(&mut self, pool: PoolId, now: Moment) {
+        if self.devices_to_refill(pool).next().is_some() && self.open_job(pool, JobKind::Rebalance).is_none() {
             self.begin_rebalance(pool, 1, now, "refill after a protected maintenance");
             return;
         }
-        let is = |row: Option<&Device>| row.is_some_and(|row| row.owed && row.is_here() && row.pool == Some(pool));
+        let is = |row: Option<&Device>| {
+            row.is_some_and(|row| row.needs_refill && row.accepts_replicas() && row.pool == Some(pool))
+        };
         let came = self.devices.changes().any(|(_, before, after)| is(after) && !is(before));
         if let Some(job) = self.open_job(pool, JobKind::Rebalance).filter(|_| came).map(|job| (pool, job.id)) {
             self.jobs.update(job, |job| job.planned = job.planned.max(1));
@@ -260,25 +271,27 @@ impl State {
     }
 
     /// Clears `owed` on the pool's devices that match `which`, because their refill is complete or cancelled.
-    pub(super) fn owes_nothing(&mut self, pool: PoolId, which: impl Fn(&Device) -> bool) {
-        let owed = self.devices.values().filter(|device| device.owed && device.pool == Some(pool) && which(device));
+    pub(super) fn clear_refill(&mut self, pool: PoolId, which: impl Fn(&Device) -> bool) {
+        let owed =
+            self.devices.values().filter(|device| device.needs_refill && device.pool == Some(pool) && which(device));
         let owed: Vec<_> = owed.map(|device| device.id).collect();
-        owed.into_iter().for_each(|id| self.devices.update(id, |device| device.owed = false));
+        owed.into_iter().for_each(|id| self.devices.update(id, |device| device.needs_refill = false));
     }
 
     /// Returns the reasons why a rebalance waits. These mirror the planner's conditions.
     fn balance_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
-        let mut waits: Vec<String> = self.places_of(pool, now).hold().iter().map(ToString::to_string).collect();
+        let mut waits: Vec<String> =
+            self.replica_targets(pool, now).suspension().iter().map(ToString::to_string).collect();
         if self.missing_in(pool).is_some() {
             waits.push("missing replicas are rebuilt first".to_owned());
         }
         if self.open_job(pool, JobKind::Drain).is_some_and(|job| job.state == JobState::Running) {
             waits.push("draining devices are emptied first".to_owned());
         }
-        for full in self.places_of(pool, now).without_room {
+        for full in self.replica_targets(pool, now).out_of_space {
             waits.push(format!("device {full} recently ran out of space, and receives no replicas for a while"));
         }
-        if self.candidates(pool).len() != self.candidates_in_the_end(pool).len() {
+        if self.candidates(pool).len() != self.candidates_after_maintenance(pool).len() {
             waits.push("a server of the pool is in maintenance".to_owned());
         }
         waits
@@ -286,15 +299,15 @@ impl State {
 
     /// Opens a rebalance job with `planned` pending moves.
     pub(super) fn begin_rebalance(&mut self, pool: PoolId, planned: u32, opened: Moment, why: &str) {
-        self.leave_alone_no_more(pool);
+        self.resume_auto_rebalance(pool);
         let id = self.begin_job(pool, JobKind::Rebalance, (planned, JobState::Waiting), opened, why.to_owned());
         self.jobs.update((pool, id), |job| job.planned = planned);
     }
 
     /// Re-enables automatic rebalancing of a pool.
-    pub(super) fn leave_alone_no_more(&mut self, pool: PoolId) {
-        if self.pools.get(pool).is_some_and(|pool| pool.left_alone) {
-            self.pools.update(pool, |pool| pool.left_alone = false);
+    pub(super) fn resume_auto_rebalance(&mut self, pool: PoolId) {
+        if self.pools.get(pool).is_some_and(|pool| pool.rebalance_cancelled) {
+            self.pools.update(pool, |pool| pool.rebalance_cancelled = false);
         }
     }
 
@@ -302,7 +315,7 @@ impl State {
         &mut self,
         pool: PoolId,
         kind: JobKind,
-        (groups_left, state): (u32, JobState),
+        (pgs_left, state): (u32, JobState),
         opened: Moment,
         why: String,
     ) -> JobId {
@@ -315,9 +328,9 @@ impl State {
             id,
             kind,
             state,
-            groups_left,
+            pgs_left,
             planned: 0,
-            groups_done: 0,
+            pgs_done: 0,
             opened,
             finished: None,
             since: opened.at,
@@ -329,25 +342,25 @@ impl State {
 
     /// Returns the reason for a new job, copied from the start of the command's audit event, which may be trimmed
     /// later.
-    fn why_opened(&self, opened: Moment) -> String {
+    fn job_reason(&self, opened: Moment) -> String {
         let Some(event) = self.events.get(opened.revision) else { return String::new() };
         let mut why = match event.parts.as_slice() {
             [] => format!("{}: {}", event.object, event.what.split("; ").next().unwrap_or_default()),
             parts => {
-                let said = parts.iter().take(LISTED).map(|part| format!("{}: {}", part.object, part.what));
+                let said = parts.iter().take(MAX_LISTED).map(|part| format!("{}: {}", part.object, part.what));
                 said.collect::<Vec<_>>().join("; ")
             }
         };
-        why.truncate(why.floor_char_boundary(MAX_JOB_WHY_BYTES));
+        why.truncate(why.floor_char_boundary(MAX_JOB_REASON_BYTES));
         why
     }
 
-    fn advance(&mut self, job: &Job, groups_left: u32, done: u64, state: JobState, now: Moment) {
+    fn advance_job(&mut self, job: &Job, groups_left: u32, done: u64, state: JobState, now: Moment) {
         self.jobs.update((job.pool, job.id), |job| {
-            job.groups_left = groups_left;
-            job.groups_done += done;
+            job.pgs_left = groups_left;
+            job.pgs_done += done;
             if job.state != state {
-                (job.state, job.since, job.done_before) = (state, now.at, job.groups_done);
+                (job.state, job.since, job.done_before) = (state, now.at, job.pgs_done);
             }
             if state == JobState::Done {
                 job.finished = Some(now);
@@ -366,7 +379,7 @@ impl State {
     }
 
     /// Removes the jobs of a deleted pool.
-    fn forget_jobs(&mut self, pool: PoolId) {
+    fn remove_jobs(&mut self, pool: PoolId) {
         let gone: Vec<_> = self.jobs_of(pool).map(|job| (job.pool, job.id)).collect();
         gone.into_iter().for_each(|key| drop(self.jobs.remove(key)));
     }
@@ -377,8 +390,8 @@ impl State {
         if news.is_empty() || !self.events.contains(now.revision) {
             return;
         }
-        let shown = news.iter().take(LISTED).map(|part| part.what.clone()).collect::<Vec<_>>().join("; ");
-        let more = match news.len().saturating_sub(LISTED) {
+        let shown = news.iter().take(MAX_LISTED).map(|part| part.what.clone()).collect::<Vec<_>>().join("; ");
+        let more = match news.len().saturating_sub(MAX_LISTED) {
             0 => String::new(),
             more => format!("; and {more} more jobs"),
         };
@@ -400,10 +413,10 @@ impl State {
             if id > self.counters().job {
                 return wrong("its id was never allocated");
             }
-            if job.is_finished() != job.finished.is_some() || (job.is_finished() && job.groups_left > 0) {
+            if job.is_finished() != job.finished.is_some() || (job.is_finished() && job.pgs_left > 0) {
                 return wrong("it is half finished");
             }
-            if job.done_before > job.groups_done {
+            if job.done_before > job.pgs_done {
                 return wrong("its progress decreased");
             }
             if job.planned > 0 && (job.kind != JobKind::Rebalance || job.is_finished()) {
@@ -419,8 +432,8 @@ impl State {
                 match (self.open_job(pool, kind), self.work_left(pool, kind)) {
                     (None, None) => {}
                     (Some(job), Some((groups, state))) => {
-                        if (job.groups_left, job.state) != (groups, state) {
-                            let told = format!("{} PGs, {}", job.groups_left, job.state);
+                        if (job.pgs_left, job.state) != (groups, state) {
+                            let told = format!("{} PGs, {}", job.pgs_left, job.state);
                             return Err(format!("{kind} {}: records {told} instead of {groups} PGs, {state}", job.id));
                         }
                     }
@@ -444,19 +457,24 @@ impl State {
 
 /// Describes a failed server or device and what will happen to its replicas, soonest first. Only the longest delay is
 /// shown.
-fn waits_words(who: &str, outlooks: &BTreeMap<Outlook, u32>) -> String {
+fn describe_wait(who: &str, outlooks: &BTreeMap<RebuildOutlook, u32>) -> String {
     let mut said = vec![who.to_owned()];
-    let longest = outlooks.keys().rfind(|outlook| matches!(outlook, Outlook::Later(_)));
+    let longest = outlooks.keys().rfind(|outlook| matches!(outlook, RebuildOutlook::Delayed(_)));
     for (outlook, copies) in outlooks {
         match outlook {
-            Outlook::Later(_) if Some(outlook) != longest => {}
+            RebuildOutlook::Delayed(_) if Some(outlook) != longest => {}
             // Already stated in `who`.
-            Outlook::Maintenance | Outlook::NoRoom => {}
-            Outlook::NoDomain | Outlook::NoRoomElsewhere if *copies == 1 => {
+            RebuildOutlook::Maintenance | RebuildOutlook::NoSpace => {}
+            RebuildOutlook::NoFaultDomain | RebuildOutlook::NoSpaceElsewhere if *copies == 1 => {
                 said.push(format!("{outlook} for 1 replica"))
             }
-            Outlook::NoDomain | Outlook::NoRoomElsewhere => said.push(format!("{outlook} for {copies} replicas")),
-            Outlook::Due | Outlook::Held(_) | Outlook::Later(_) | Outlook::Unserved => said.push(outlook.to_string()),
+            RebuildOutlook::NoFaultDomain | RebuildOutlook::NoSpaceElsewhere => {
+                said.push(format!("{outlook} for {copies} replicas"))
+            }
+            RebuildOutlook::Due
+            | RebuildOutlook::Suspended(_)
+            | RebuildOutlook::Delayed(_)
+            | RebuildOutlook::NoPrimary => said.push(outlook.to_string()),
         }
     }
     said.join("; ")

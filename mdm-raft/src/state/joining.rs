@@ -1,20 +1,20 @@
 //! Queries on join tokens and the cluster's certificate authorities (CAs).
 
 use pflex_common::{
-    certificate::{Member, Part},
+    certificate::{ProcessIdentity, ProcessRole},
     net::Endpoint,
 };
 use pflex_proto::ids::{LogTime, MdmId, SdcId, SdsId};
 
 use super::{
     State,
-    model::{Authority, AuthorityKey, JoinToken, JoinTokenId, Kind, TokenHash},
+    model::{CaKey, JoinToken, JoinTokenId, Kind, TokenHash, TrustedCa},
     rows::cluster::{ConfigKey, ConfigRow},
 };
 
 /// Why a join token was rejected. The messages are for the operator who entered the token.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum JoinFlaw {
+pub enum JoinRejection {
     /// This MDM does not know the token.
     #[error(
         "the cluster does not know this token: it was deleted or expired long ago; create a new one with `pflex \
@@ -29,11 +29,11 @@ pub enum JoinFlaw {
     },
     /// The token is for another component type.
     #[error("this token is for an {wanted}, not for an {found}")]
-    OtherPart {
+    WrongComponentType {
         /// The type that the token admits.
-        wanted: Part,
+        wanted: ProcessRole,
         /// The type that presented the token.
-        found: Part,
+        found: ProcessRole,
     },
     /// The token has expired.
     #[error("this token has expired; create a new one with `pflex cluster join-token create`")]
@@ -42,11 +42,11 @@ pub enum JoinFlaw {
 
 /// A process that presents a join token.
 #[derive(Clone, Copy, Debug)]
-pub struct Joiner<'a> {
+pub struct JoinApplicant<'a> {
     /// The token's id and hash.
     pub token: (JoinTokenId, TokenHash),
     /// The process's component type.
-    pub part: Part,
+    pub part: ProcessRole,
     /// The public key, which identifies a retry by the same process.
     pub public_key: &'a [u8],
 }
@@ -55,48 +55,48 @@ impl State {
     /// Returns the token if it admits this process or already has.
     ///
     /// # Errors
-    /// See [`JoinFlaw`].
-    pub fn lets_join(&self, joiner: Joiner<'_>, now: LogTime) -> Result<&JoinToken, JoinFlaw> {
+    /// See [`JoinRejection`].
+    pub fn check_join_token(&self, joiner: JoinApplicant<'_>, now: LogTime) -> Result<&JoinToken, JoinRejection> {
         let (id, hash) = joiner.token;
-        let token = self.join_tokens.get(id).filter(|token| token.hash == hash).ok_or(JoinFlaw::Unknown)?;
+        let token = self.join_tokens.get(id).filter(|token| token.hash == hash).ok_or(JoinRejection::Unknown)?;
         match &token.used {
             Some(used) if used.public_key != joiner.public_key => {
-                return Err(JoinFlaw::Used { by: self.part_word(token.part, used.id) });
+                return Err(JoinRejection::Used { by: self.part_label(token.part, used.id) });
             }
             Some(_) | None => {}
         }
         if token.part != joiner.part {
-            return Err(JoinFlaw::OtherPart { wanted: token.part, found: joiner.part });
+            return Err(JoinRejection::WrongComponentType { wanted: token.part, found: joiner.part });
         }
-        if token.until <= now { Err(JoinFlaw::Expired) } else { Ok(token) }
+        if token.until <= now { Err(JoinRejection::Expired) } else { Ok(token) }
     }
 
     /// When a join token expires by the wall clock; see [`State::credential_wall_expiry`].
     pub fn join_token_wall_expiry(&self, token: &JoinToken, lifetime_ms: Option<u64>) -> Option<u64> {
-        let exact = lifetime_ms.map(|ms| token.made_at_ms.saturating_add(ms));
-        exact.or_else(|| self.wall_expiry(token.id.0, token.made_at_ms, token.until))
+        let exact = lifetime_ms.map(|ms| token.created_at_ms.saturating_add(ms));
+        exact.or_else(|| self.wall_expiry(token.id.0, token.created_at_ms, token.until))
     }
 
     /// Returns whether a member's most recent join used a different key. Only retained join tokens are considered.
-    pub fn is_replaced_key(&self, member: Member, public_key: &[u8]) -> bool {
+    pub fn is_replaced_key(&self, member: ProcessIdentity, public_key: &[u8]) -> bool {
         let mut uses =
-            self.join_tokens.values().filter(|token| token.part == member.part).flat_map(|token| &token.used);
+            self.join_tokens.values().filter(|token| token.part == member.role).flat_map(|token| &token.used);
         uses.rfind(|used| used.id == member.id).is_some_and(|used| used.public_key != public_key)
     }
 
     /// The hosts in the addresses that a member registered.
-    pub fn registered_hosts(&self, member: Member) -> Vec<String> {
+    pub fn registered_hosts(&self, member: ProcessIdentity) -> Vec<String> {
         let registration = || {
             let node = |kind| {
-                let name = self.part_name(member.part, member.id)?;
+                let name = self.part_name(member.role, member.id)?;
                 let node = self.nodes.values().find(|node| node.component.kind == kind && node.name == name)?;
                 Some(&node.registration)
             };
-            match member.part {
-                Part::Mdm => node(Kind::Mdm),
-                Part::Mgmt => node(Kind::Mgmt),
-                Part::Sds => self.sds.get(SdsId(member.id.try_into().ok()?))?.registration.as_ref(),
-                Part::Sdc => self.sdcs.get(SdcId(member.id.try_into().ok()?))?.registration.as_ref(),
+            match member.role {
+                ProcessRole::Mdm => node(Kind::Mdm),
+                ProcessRole::Mgmt => node(Kind::Mgmt),
+                ProcessRole::Sds => self.sds.get(SdsId(member.id.try_into().ok()?))?.registration.as_ref(),
+                ProcessRole::Sdc => self.sdcs.get(SdcId(member.id.try_into().ok()?))?.registration.as_ref(),
             }
         };
         let addresses = registration().into_iter().map(|registration| &registration.addresses);
@@ -106,13 +106,13 @@ impl State {
     }
 
     /// Returns the name of a certificate holder, or `None` if the component does not exist.
-    pub fn part_name(&self, part: Part, id: u64) -> Option<String> {
+    pub fn part_name(&self, part: ProcessRole, id: u64) -> Option<String> {
         let short = u32::try_from(id).ok();
         match part {
-            Part::Mdm => Some(format!("mdm{id}")).filter(|_| !self.is_removed_mdm(MdmId(id))),
-            Part::Sds => self.sds.get(SdsId(short?)).map(|sds| sds.name.clone()),
-            Part::Sdc => self.sdcs.get(SdcId(short?)).map(|sdc| sdc.name.clone()),
-            Part::Mgmt => self.join_tokens.get(JoinTokenId(id))?.console().map(str::to_owned),
+            ProcessRole::Mdm => Some(format!("mdm{id}")).filter(|_| !self.is_removed_mdm(MdmId(id))),
+            ProcessRole::Sds => self.sds.get(SdsId(short?)).map(|sds| sds.name.clone()),
+            ProcessRole::Sdc => self.sdcs.get(SdcId(short?)).map(|sdc| sdc.name.clone()),
+            ProcessRole::Mgmt => self.join_tokens.get(JoinTokenId(id))?.console().map(str::to_owned),
         }
     }
 
@@ -129,29 +129,29 @@ impl State {
     }
 
     /// Returns whether an MDM that is not a Raft member could still rejoin with its certificate.
-    pub fn may_return(&self, id: MdmId) -> bool {
+    pub fn may_rejoin(&self, id: MdmId) -> bool {
         !self.authorities.is_empty() && self.knows_mdm(id) && !self.is_removed_mdm(id)
     }
 
     /// Returns a component's type and name for messages.
-    pub fn part_word(&self, part: Part, id: u64) -> String {
+    pub fn part_label(&self, part: ProcessRole, id: u64) -> String {
         self.part_name(part, id).map_or_else(|| format!("{part} #{id} (removed)"), |name| format!("{part} {name}"))
     }
 
     /// Returns whether `member` is an SDC that has not been approved yet.
-    pub fn awaits_approval(&self, member: &Member) -> bool {
-        let sdc = u32::try_from(member.id).ok().filter(|_| member.part == Part::Sdc);
+    pub fn awaits_approval(&self, member: &ProcessIdentity) -> bool {
+        let sdc = u32::try_from(member.id).ok().filter(|_| member.role == ProcessRole::Sdc);
         sdc.and_then(|id| self.sdcs.get(SdcId(id))).is_some_and(|sdc| !sdc.approved)
     }
 
     /// Returns the trusted CAs, oldest first. The last one signs.
-    pub fn authorities(&self) -> impl DoubleEndedIterator<Item = &Authority> {
+    pub fn trusted_cas(&self) -> impl DoubleEndedIterator<Item = &TrustedCa> {
         self.authorities.values()
     }
 
     /// Returns the signing CA and its key. `None` means that the cluster has no CA, or was restored from a backup,
     /// which has no keys.
-    pub fn signs(&self) -> Option<(&Authority, &AuthorityKey)> {
+    pub fn signing_ca(&self) -> Option<(&TrustedCa, &CaKey)> {
         let newest = self.authorities.values().next_back()?;
         Some((newest, self.authority_keys.get(newest.generation)?))
     }

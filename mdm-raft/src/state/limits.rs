@@ -25,13 +25,13 @@ pub const MAX_SNAPSHOTS_PER_VOLUME: usize = 126;
 /// Volumes in one volume tree. Every change sends the whole tree to all servers of its pool.
 pub const MAX_TREE_VOLUMES: usize = 1_024;
 /// Volumes in one snapshot barrier.
-pub const MAX_CUT_VOLUMES: usize = 1_024;
+pub const MAX_BARRIER_VOLUMES: usize = 1_024;
 /// Snapshot schedules. Each is checked every second.
 pub const MAX_POLICIES: usize = 256;
 /// Retention levels of one schedule, such as hours, days, weeks, months and years.
 pub const MAX_POLICY_LEVELS: usize = 6;
 /// Open snapshot barriers. All are scanned on name checks and after each change of primaries.
-pub const MAX_CUTS: usize = 256;
+pub const MAX_BARRIERS: usize = 256;
 /// Bytes of a snapshot's full name. `a@b@c` is a snapshot of a writable snapshot.
 pub const MAX_SNAPSHOT_NAME_BYTES: usize = 255;
 /// The longest protection that one command can give a snapshot: ten years. A protection cannot be shortened.
@@ -39,7 +39,7 @@ pub const MAX_PROTECTED_MS: u64 = 3_653 * 86_400_000;
 /// Finished rebuild, drain and rebalance jobs kept per pool, so that a flapping disk cannot evict other pools' history.
 pub const MAX_JOBS_KEPT: usize = 8;
 /// Bytes kept of the reason for a rebuild.
-pub const MAX_JOB_WHY_BYTES: usize = 256;
+pub const MAX_JOB_REASON_BYTES: usize = 256;
 /// Mappings of one volume: every watcher gets them all with each change.
 pub const MAX_MAPPINGS_PER_VOLUME: usize = 1_024;
 /// Bytes of a volume: 1 PiB.
@@ -63,7 +63,7 @@ pub const MAX_DEVICES_PER_SDS: usize = 64;
 /// Proposals, volumes or token uses in one command, so that one apply stays short.
 pub const MAX_BATCH: usize = 16_384;
 /// Unreachable servers that one client may report; further ones are omitted.
-pub const MAX_UNREACHED: usize = 64;
+pub const MAX_UNREACHABLE: usize = 64;
 /// Volumes listed as blocked by one unreachable server.
 pub const MAX_WAITING_VOLUMES: usize = 64;
 /// Per-IO tokens issued by one command. Each leaves a record, and the result is kept for retries.
@@ -76,11 +76,11 @@ pub const MAX_VERDICTS: usize = 512;
 pub const OVERCOMMIT_RATIO: u64 = 5;
 
 /// PGs in one device report after a restore (S19), at about 100 bytes each.
-pub const MAX_REPORTED_GROUPS: usize = 1_024;
+pub const MAX_REPORTED_PGS: usize = 1_024;
 /// Volumes in one report of a device after a restore: three bytes each, as a rule.
 pub const MAX_REPORTED_VOLUMES: usize = 16_384;
 /// PGs that devices report after a restore but the backup lacks, because their pools were created later.
-pub const MAX_UNKNOWN_GROUPS: usize = 65_536;
+pub const MAX_UNKNOWN_PGS: usize = 65_536;
 /// Parts of a server's catalog, of 512 KiB each: twice the map of a cluster with the most volumes.
 pub const MAX_CATALOG_PARTS: usize = 512;
 
@@ -94,7 +94,7 @@ pub const MAX_OUTCOMES_PER_SESSION: u32 = 1_024;
 pub const SESSION_IDLE_MS: u64 = 3_600_000;
 
 /// The lifetime of an IO token (S21).
-pub const TOKEN_LIFE_MS: u64 = 60_000;
+pub const TOKEN_LIFETIME_MS: u64 = 60_000;
 /// The time after a revocation by which no earlier token is valid anywhere (S20). On an SDS without contact to an MDM
 /// the bound is 68.5 s of real time, as proven in the SDS's `admission::freshness`; the rest covers clock drift (34 ms
 /// at 500 ppm).
@@ -108,7 +108,7 @@ pub const MAX_BAD_SOURCES: usize = 4_096;
 /// A sender of refused tokens may be evicted after this long without one: a day.
 pub const BAD_SOURCE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// The minimum interval between events about one sender of refused tokens.
-pub const BAD_SOURCE_TOLD_EVERY_MS: u64 = 60_000;
+pub const BAD_SOURCE_EVENT_INTERVAL_MS: u64 = 60_000;
 /// Events kept: days of a busy cluster, some twenty megabytes.
 pub const MAX_EVENTS: usize = 65_536;
 /// Samples of heartbeats kept: an hour of one a minute, each with all components.
@@ -131,20 +131,20 @@ pub const MAX_JOIN_TOKENS: usize = 4_096;
 /// The longest lifetime of a join token, which is meant for prompt use.
 pub const MAX_JOIN_TOKEN_MS: u64 = 30 * 86_400_000;
 /// CA generations trusted at once: the signing one and its predecessors.
-pub const MAX_AUTHORITIES: usize = 4;
+pub const MAX_TRUSTED_CAS: usize = 4;
 /// Bytes of a CA's cross-signed certificates.
-pub const MAX_BETWEEN_BYTES: usize = 8 << 10;
+pub const MAX_CROSS_SIGNED_BYTES: usize = 8 << 10;
 /// The time within which every running process trusts a new CA and has a certificate from it. Processes check every ten
 /// minutes and wait an hour before renewing.
-pub const AUTHORITY_OVERLAP_MS: u64 = 2 * 3_600_000;
+pub const CA_OVERLAP_MS: u64 = 2 * 3_600_000;
 /// Logins per user; enough for a browser and a shell on each machine. A further login ends the oldest.
 pub const MAX_LOGINS_PER_USER: usize = 32;
 /// The lifetime of an access token.
-pub const ACCESS_MS: u64 = 15 * 60_000;
+pub const ACCESS_TOKEN_MS: u64 = 15 * 60_000;
 /// The idle timeout of a login: a working day.
 pub const LOGIN_IDLE_MS: u64 = 12 * 3_600_000;
 /// The maximum lifetime of a login, even in constant use.
-pub const LOGIN_LIFE_MS: u64 = 30 * 24 * 3_600_000;
+pub const LOGIN_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
 /// The lifetime of the code in a login link.
 pub const LOGIN_CODE_MS: u64 = 10 * 60_000;
 /// Distinct refused callers in one event.

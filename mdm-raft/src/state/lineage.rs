@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 
 use pflex_common::map::id_ranges::{IdRange, subtract};
 use pflex_proto::{
-    followed::{Followed, LeadershipMark},
+    followed::{HistoryPosition, LeadershipMark},
     ids::{Revision, VolumeId, VtreeId},
 };
 
 use super::{
     State,
-    model::{Cluster, Leadership, Lineage, Position, Verdict},
+    model::{Cluster, HistoryMatch, Leadership, Lineage, Position},
     rows::cluster::ConfigRow,
 };
 
@@ -27,10 +27,10 @@ impl State {
     }
 
     /// Returns the current log position, as sent to watchers.
-    pub fn reached(&self) -> Followed {
+    pub fn log_point(&self) -> HistoryPosition {
         let leadership = self.leadership().unwrap_or_default();
         let generation = self.cluster().map(|cluster| cluster.generation).unwrap_or_default();
-        Followed { generation, revision: self.revision(), leadership }
+        HistoryPosition { generation, revision: self.revision(), leadership }
     }
 
     /// Returns the mark of the current leadership, once it is recorded.
@@ -44,11 +44,11 @@ impl State {
     }
 
     /// Compares a caller's log position with this MDM's history.
-    pub fn judge_followed(&self, point: &Followed) -> Verdict {
+    pub fn compare_history(&self, point: &HistoryPosition) -> HistoryMatch {
         // A member that has just started may not have applied anything yet.
-        let Some(cluster) = self.cluster() else { return Verdict::Behind };
+        let Some(cluster) = self.cluster() else { return HistoryMatch::Behind };
         let nothing = Lineage::default();
-        self.lineage().unwrap_or(&nothing).judge(cluster.generation, self.revision(), point)
+        self.lineage().unwrap_or(&nothing).compare(cluster.generation, self.revision(), point)
     }
 
     /// Returns the current leadership, once it is recorded.
@@ -58,12 +58,12 @@ impl State {
 
     /// Returns the last allocated volume id and the id ranges that are neither live nor known to be deleted, or `None`
     /// without a lineage.
-    pub fn accounts_of_volumes(&self) -> Option<(VolumeId, &[(VolumeId, VolumeId)])> {
+    pub fn volume_id_accounting(&self) -> Option<(VolumeId, &[(VolumeId, VolumeId)])> {
         Some((self.counters().volume, &self.lineage()?.unaccounted))
     }
 
     /// Records a new leadership. Idempotent.
-    pub(super) fn note_leadership(&mut self, from: Revision, mark: LeadershipMark) {
+    pub(super) fn record_leadership(&mut self, from: Revision, mark: LeadershipMark) {
         let Some(cluster) = self.cluster().cloned() else { return };
         let mut lineage = match self.position().keeps_lineage {
             true => cluster.lineage.clone(),

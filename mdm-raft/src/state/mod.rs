@@ -43,13 +43,15 @@ mod why;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-pub use access::{BearerFlaw, Known};
-pub use apply::Obstacle;
-pub use capacity::{Allocation, DeviceFacts, DoesNotFit, Operation, PoolRoom, PoolSpace, Room, VolumeUsage};
+pub use access::{AuthenticatedCaller, BearerRejection};
+pub use apply::SnapshotObstacle;
+pub use capacity::{
+    Allocation, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
+};
 pub use event::{MapChange, MapEvent, ObjectRef};
-pub use homes::{Hold, Outlook, Places};
-pub use joining::{JoinFlaw, Joiner};
-pub use moving::Stuck;
+pub use homes::{MoveSuspension, RebuildOutlook, ReplicaTargets};
+pub use joining::{JoinApplicant, JoinRejection};
+pub use moving::DrainBlocker;
 pub use query::{PgState, PoolUsage};
 pub use restore::{RestoreError, RestoredState};
 pub use table::{RowChange, Table};
@@ -58,18 +60,18 @@ pub use why::{Cause, Explanation};
 
 use self::{
     model::{
-        Authority, AuthorityKey, BadTokens, CatalogPart, Cluster, ClusterMetrics, Counters, Credential, Cut, Device,
-        Domain, Event, EvictionHold, FaultSet, GroupReports, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken,
-        KeptOutcome, KnownTree, Mapping, MdmStores, Node, NodeMetadata, Password, Pg, Policy, Pool, Position,
-        Properties, Sdc, Sds, SecretRow, Session, Settings, TokenChain, User, Volume, VolumeTree,
+        Barrier, CaKey, CatalogPart, Cluster, ClusterMetrics, Counters, Credential, Device, Domain, Event,
+        EvictionHold, FaultSet, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, Mapping, MdmStores, Node,
+        NodeMetadata, Password, Pg, PgReports, Policy, Pool, Position, Properties, RejectedTokens, ReportedTree, Sdc,
+        Sds, SecretRow, Session, Settings, StoredOutcome, TokenChain, TrustedCa, User, Volume, VolumeTree,
     },
-    names::Names,
+    names::NameIndex,
     rows::{
         RowError,
         cluster::{ConfigKey, ConfigRow},
         layers::LayersRow,
     },
-    sums::Sums,
+    sums::PoolTotals,
 };
 use crate::command::Outcome;
 
@@ -106,7 +108,7 @@ pub struct State {
     config: Tracked<ConfigRow>,
     secrets: Tracked<SecretRow>,
     sessions: Tracked<Session>,
-    outcomes: Tracked<KeptOutcome>,
+    outcomes: Tracked<StoredOutcome>,
     domains: Tracked<Domain>,
     pools: Tracked<Pool>,
     fault_sets: Tracked<FaultSet>,
@@ -122,35 +124,35 @@ pub struct State {
     pgs: Tracked<Pg>,
     volumes: Tracked<Volume>,
     trees: Tracked<VolumeTree>,
-    cuts: Tracked<Cut>,
+    barriers: Tracked<Barrier>,
     policies: Tracked<Policy>,
-    known_trees: Tracked<KnownTree>,
+    reported_trees: Tracked<ReportedTree>,
     catalog_parts: Tracked<CatalogPart>,
     jobs: Tracked<Job>,
     mappings: Tracked<Mapping>,
     properties: Tracked<Properties>,
     tokens: Tracked<IoToken>,
-    bad_tokens: Tracked<BadTokens>,
+    bad_tokens: Tracked<RejectedTokens>,
     events: Tracked<Event>,
-    group_reports: Tracked<GroupReports>,
+    pg_reports: Tracked<PgReports>,
     users: Tracked<User>,
     passwords: Tracked<Password>,
     credentials: Tracked<Credential>,
-    authorities: Tracked<Authority>,
-    authority_keys: Tracked<AuthorityKey>,
+    authorities: Tracked<TrustedCa>,
+    authority_keys: Tracked<CaKey>,
     join_tokens: Tracked<JoinToken>,
     /// Derived from the tables after each apply and at load.
-    names: Names,
+    names: NameIndex,
     /// Per-pool totals, derived like `names`.
-    sums: Sums,
+    totals: PoolTotals,
 }
 
 /// Runs the same code on every table.
 macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
-            sdcs nodes history metadata health heartbeats metrics pgs volumes trees cuts policies known_trees catalog_parts jobs
-            mappings properties tokens bad_tokens events group_reports users passwords credentials authorities authority_keys join_tokens);
+            sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees catalog_parts jobs
+            mappings properties tokens bad_tokens events pg_reports users passwords credentials authorities authority_keys join_tokens);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         $({ let $table = &mut $state.$field; $code; })*
@@ -168,8 +170,8 @@ impl State {
         for (table, key, value) in rows {
             state.load_row(table, &key, &value).map_err(|source| LoadError { table, key: key.into(), source })?;
         }
-        state.names = Names::of(&state);
-        state.sums = Sums::of(&state);
+        state.names = NameIndex::build(&state);
+        state.totals = PoolTotals::compute(&state);
         Ok(state)
     }
 
@@ -194,11 +196,11 @@ impl State {
             Table::ComponentHealth => self.health.load(key, value),
             Table::Replicas => self.pgs.load(key, value),
             Table::Volumes => self.volumes.load(key, value),
-            Table::Snapshots => match LayersRow::of(key)? {
+            Table::Snapshots => match LayersRow::from_key(key)? {
                 LayersRow::Tree => self.trees.load(key, value),
-                LayersRow::Cut => self.cuts.load(key, value),
+                LayersRow::Barrier => self.barriers.load(key, value),
                 LayersRow::Policy => self.policies.load(key, value),
-                LayersRow::Known => self.known_trees.load(key, value),
+                LayersRow::ReportedTree => self.reported_trees.load(key, value),
                 LayersRow::Catalog => self.catalog_parts.load(key, value),
             },
             Table::RebuildJobs => self.jobs.load(key, value),
@@ -206,7 +208,7 @@ impl State {
             Table::IoTokens => self.tokens.load(key, value),
             Table::BadTokens => self.bad_tokens.load(key, value),
             Table::Events => self.events.load(key, value),
-            Table::GroupReports => self.group_reports.load(key, value),
+            Table::GroupReports => self.pg_reports.load(key, value),
             Table::Users => self.users.load(key, value),
             Table::Passwords => self.passwords.load(key, value),
             Table::Credentials => self.credentials.load(key, value),

@@ -8,7 +8,7 @@ use super::{State, model::Volume};
 
 /// Indexes from name to id. Names are unique per kind in the whole cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Names {
+pub(super) struct NameIndex {
     pub(super) domains: BTreeMap<String, DomainId>,
     pub(super) pools: BTreeMap<String, PoolId>,
     pub(super) fault_sets: BTreeMap<String, FaultSetId>,
@@ -20,9 +20,9 @@ pub(super) struct Names {
     pub(super) trees: BTreeSet<(VtreeId, VolumeId)>,
 }
 
-impl Names {
+impl NameIndex {
     /// Builds the indexes from the full tables.
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn build(state: &State) -> Self {
         Self {
             domains: state.domains.values().map(|row| (row.name.clone(), row.id)).collect(),
             pools: state.pools.values().map(|row| (row.name.clone(), row.id)).collect(),
@@ -36,7 +36,7 @@ impl Names {
     }
 
     /// Returns the full names and ids of all snapshots named `VOLUME@...`, including snapshots of snapshots.
-    pub(super) fn below(&self, volume: &str) -> impl Iterator<Item = (&String, &VolumeId)> {
+    pub(super) fn snapshots_under(&self, volume: &str) -> impl Iterator<Item = (&String, &VolumeId)> {
         let prefix = format!("{volume}@");
         self.volumes.range(prefix.clone()..).take_while(move |(name, _)| name.starts_with(&prefix))
     }

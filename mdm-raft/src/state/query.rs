@@ -11,8 +11,8 @@ use super::{
     State,
     limits::OVERCOMMIT_RATIO,
     model::{
-        BadTokens, ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind,
-        Mapping, Node, NodeMetadata, Pg, Pool, Registration, Sdc, Sds, Secret, TokenChain, Volume,
+        ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind, Mapping, Node,
+        NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, TokenChain, Volume,
     },
 };
 use crate::placement::Candidate;
@@ -56,7 +56,7 @@ impl PoolUsage {
 /// How many rows of each kind there are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "each field is the table its name says")]
-pub struct Usage {
+pub struct RowCounts {
     pub domains: usize,
     pub pools: usize,
     pub fault_sets: usize,
@@ -101,8 +101,8 @@ impl State {
     }
 
     /// Returns the row counts of the tables that have limits.
-    pub fn usage(&self) -> Usage {
-        Usage {
+    pub fn row_counts(&self) -> RowCounts {
+        RowCounts {
             domains: self.domains.len(),
             pools: self.pools.len(),
             fault_sets: self.fault_sets.len(),
@@ -163,7 +163,7 @@ impl State {
     }
 
     /// Returns the host information from the component's last registration.
-    pub fn machine_of(&self, component: Component) -> Option<&NodeMetadata> {
+    pub fn host_of(&self, component: Component) -> Option<&NodeMetadata> {
         self.metadata.get(component)
     }
 
@@ -188,7 +188,7 @@ impl State {
     }
 
     /// Components whose wall clock is off, and by how many milliseconds it is ahead of the leader's.
-    pub fn clocks_off(&self) -> impl Iterator<Item = (Component, i64)> {
+    pub fn skewed_clocks(&self) -> impl Iterator<Item = (Component, i64)> {
         self.health.values().filter_map(|health| Some((health.component, health.clock_ahead_ms?)))
     }
 
@@ -224,8 +224,8 @@ impl State {
     }
 
     /// How often a component stopped being ACTIVE in the minute, hour and day before `now`.
-    pub fn oscillation_of(&self, component: Component, now: LogTime) -> [u32; 3] {
-        self.health_of(component).map(|health| health.losses.counts(now)).unwrap_or_default()
+    pub fn failure_counts(&self, component: Component, now: LogTime) -> [u32; 3] {
+        self.health_of(component).map(|health| health.failures.counts(now)).unwrap_or_default()
     }
 
     /// The last status transition of a component.
@@ -239,7 +239,7 @@ impl State {
     }
 
     /// Like `candidates`, but as if all maintenance had ended, so that long-term plans do not depend on it.
-    pub fn candidates_in_the_end(&self, pool: PoolId) -> Vec<Candidate> {
+    pub fn candidates_after_maintenance(&self, pool: PoolId) -> Vec<Candidate> {
         self.candidates_if(pool, |device| device.alive || self.is_in_maintenance(device.sds))
     }
 
@@ -280,7 +280,7 @@ impl State {
         let alive = pg.config.in_sync.iter().filter(|member| self.is_alive(member)).count();
         if pg.config.primary.is_none() || alive == 0 {
             PgState::Unavailable
-        } else if alive < pg.copies() {
+        } else if alive < pg.replica_count() {
             PgState::Degraded
         } else {
             PgState::Active
@@ -299,12 +299,12 @@ impl State {
     /// The snapshots of a volume, the oldest first.
     pub fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
         let id = volume.id;
-        self.volumes_of_tree(volume.vtree).filter(move |snapshot| snapshot.of == Some(id))
+        self.volumes_of_tree(volume.vtree).filter(move |snapshot| snapshot.snapshot_of == Some(id))
     }
 
     /// Every snapshot, the oldest first.
     pub fn all_snapshots(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(|volume| volume.of.is_some())
+        self.volumes.values().filter(|volume| volume.snapshot_of.is_some())
     }
 
     /// The mappings of a volume.
@@ -327,8 +327,8 @@ impl State {
     pub(super) fn space_of(&self, pool: &Pool) -> PoolUsage {
         let sum = |sums: &BTreeMap<PoolId, u64>| sums.get(&pool.id).copied().unwrap_or_default();
         PoolUsage {
-            capacity: ByteCount(sum(&self.sums.capacity) / u64::from(pool.copies)),
-            provisioned: ByteCount(sum(&self.sums.provisioned)),
+            capacity: ByteCount(sum(&self.totals.capacity) / u64::from(pool.copies)),
+            provisioned: ByteCount(sum(&self.totals.provisioned)),
             ..PoolUsage::default()
         }
     }
@@ -389,7 +389,7 @@ impl State {
     }
 
     /// Returns the senders of refused tokens, most recent first.
-    pub fn bad_tokens_newest_first(&self) -> Vec<&BadTokens> {
+    pub fn bad_tokens_newest_first(&self) -> Vec<&RejectedTokens> {
         let mut rows: Vec<_> = self.bad_tokens.values().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row.last));
         rows

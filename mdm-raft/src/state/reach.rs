@@ -10,26 +10,26 @@ use pflex_proto::ids::{LogTime, PoolId, SdcId, SdsId, VolumeId};
 
 use super::{
     State,
-    model::{Access, Component, Kind, Sdc, Status, Unreached, Volume},
+    model::{Access, Component, Kind, Sdc, Status, UnreachableServer, Volume},
 };
 
 /// Maximum number of volumes listed by name. The rest are counted.
-const NAMED: usize = 8;
+const MAX_LISTED_VOLUMES: usize = 8;
 
 impl State {
     /// Returns each client with each server that it cannot reach. Skips servers that are down, which is no network
     /// problem, and clients that are not ACTIVE, whose reports are stale.
-    pub fn unreached(&self) -> impl Iterator<Item = (&Sdc, &Unreached)> {
+    pub fn unreachable_servers(&self) -> impl Iterator<Item = (&Sdc, &UnreachableServer)> {
         let active = self.sdcs.values().filter_map(move |sdc| {
             let health = self.health_of(Component { kind: Kind::Sdc, id: sdc.id.get() })?;
             (health.status == Status::Active).then_some((sdc, health))
         });
-        let all = active.flat_map(|(sdc, health)| health.unreached.iter().map(move |unreached| (sdc, unreached)));
+        let all = active.flat_map(|(sdc, health)| health.unreachable.iter().map(move |unreached| (sdc, unreached)));
         all.filter(move |(_, unreached)| self.sds(unreached.sds).is_some_and(|sds| sds.alive))
     }
 
     /// Returns a warning suffix if several clients may write to a volume, and an empty string otherwise.
-    pub(super) fn writers_words(&self, volume: VolumeId) -> String {
+    pub(super) fn multi_writer_warning(&self, volume: VolumeId) -> String {
         let writers = self.mappings_of(volume).filter(|mapping| mapping.access == Access::ReadWrite).count();
         match writers {
             0 | 1 => String::new(),
@@ -40,7 +40,7 @@ impl State {
     }
 
     /// Returns each client that has mapped volumes and is not ACTIVE, with descriptions of its volumes and its status.
-    pub fn silent_users(&self) -> impl Iterator<Item = (&Sdc, String, String)> {
+    pub fn inactive_clients_with_volumes(&self) -> impl Iterator<Item = (&Sdc, String, String)> {
         let health = |id: SdcId| self.health_of(Component { kind: Kind::Sdc, id: id.get() });
         let silent = |id: &SdcId| health(*id).is_some_and(|health| health.status != Status::Active);
         let silent: BTreeSet<SdcId> = self.sdcs.values().map(|sdc| sdc.id).filter(silent).collect();
@@ -52,21 +52,21 @@ impl State {
         }
         mapped.into_iter().filter_map(move |(id, volumes)| {
             let (sdc, health) = (self.sdc(id)?, health(id)?);
-            Some((sdc, self.volume_words(&volumes)?, format!("it is {}: {}", health.status.label(), health.why)))
+            Some((sdc, self.describe_volumes(&volumes)?, format!("it is {}: {}", health.status.label(), health.why)))
         })
     }
 
     /// Returns the clients whose IO to a volume is waiting for an unreachable server.
-    pub(super) fn stalls_of(&self, volume: &Volume) -> impl Iterator<Item = (&Sdc, &Unreached)> {
+    pub(super) fn stalled_clients(&self, volume: &Volume) -> impl Iterator<Item = (&Sdc, &UnreachableServer)> {
         let id = volume.id;
-        self.unreached().filter(move |(_, unreached)| unreached.volumes.contains(&id))
+        self.unreachable_servers().filter(move |(_, unreached)| unreached.volumes.contains(&id))
     }
 
     /// Describes an unreachable server, as a sentence about the client.
-    pub fn unreached_words(&self, unreached: &Unreached, now: LogTime) -> String {
+    pub fn describe_unreachable(&self, unreached: &UnreachableServer, now: LogTime) -> String {
         let duration = format_ms(now.get().saturating_sub(unreached.since.get()) / 1_000 * 1_000);
         let why = if unreached.why.is_empty() { String::new() } else { format!(" ({})", unreached.why) };
-        let waits = match self.volume_words(&unreached.volumes) {
+        let waits = match self.describe_volumes(&unreached.volumes) {
             Some(volumes) => format!("IO to {volumes} has been stalled for {duration}"),
             None => format!("unreachable for {duration}, but no IO is stalled"),
         };
@@ -77,12 +77,12 @@ impl State {
     }
 
     /// Formats `volume a` or `volumes a, b and 3 more`. Returns `None` if none of the volumes exists.
-    pub(super) fn volume_words(&self, volumes: &[VolumeId]) -> Option<String> {
+    pub(super) fn describe_volumes(&self, volumes: &[VolumeId]) -> Option<String> {
         let mut names: Vec<_> =
             volumes.iter().filter_map(|id| self.volume(*id)).map(|volume| volume.name.clone()).collect();
         names.sort();
-        let more = names.len().saturating_sub(NAMED);
-        names.truncate(NAMED);
+        let more = names.len().saturating_sub(MAX_LISTED_VOLUMES);
+        names.truncate(MAX_LISTED_VOLUMES);
         match names.as_slice() {
             [] => None,
             [one] => Some(format!("volume {one}")),
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Counts, per server, the clients of a pool that cannot reach it according to `pairs`.
-    pub fn out_of_reach(&self, pool: PoolId, pairs: &BTreeSet<(SdcId, SdsId)>) -> BTreeMap<SdsId, usize> {
+    pub fn unreachable_counts(&self, pool: PoolId, pairs: &BTreeSet<(SdcId, SdsId)>) -> BTreeMap<SdsId, usize> {
         let clients: BTreeSet<SdcId> = pairs.iter().map(|(sdc, _)| *sdc).collect();
         let is_of_pool = |volume| self.volume(volume).is_some_and(|volume| volume.pool == pool);
         let users: BTreeSet<SdcId> = self

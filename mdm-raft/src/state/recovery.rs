@@ -16,53 +16,53 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{DeviceId, Member};
 
-use super::model::{GroupReports, KnownConfig};
+use super::model::{KnownConfig, PgReports};
 
 /// The result of evaluating a PG's reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Choice {
+pub struct ReplicaChoice {
     /// The newest known configuration.
     pub newest: KnownConfig,
     /// Devices that reported and hold every acknowledged write, in the order of the newest configuration.
-    pub good: Vec<DeviceId>,
+    pub valid: Vec<DeviceId>,
     /// Members of the newest configuration that have not reported. If they still exist, they hold every acknowledged
     /// write.
-    pub silent: Vec<Member>,
+    pub unreported: Vec<Member>,
     /// Members of the newest configuration that reported and have lost their replica.
     pub emptied: Vec<Member>,
 }
 
 /// Evaluates a PG's reports. `reported` says which devices have finished reporting. Returns `None` if no configuration
 /// is known.
-pub fn choose(reports: &GroupReports, reported: impl Fn(DeviceId) -> bool) -> Option<Choice> {
+pub fn choose(reports: &PgReports, reported: impl Fn(DeviceId) -> bool) -> Option<ReplicaChoice> {
     let newest = reports.base.iter().chain(reports.by.values()).max_by_key(|known| known.order())?;
     let says = |device: DeviceId| reports.by.get(&device).filter(|_| reported(device));
-    let mut good: Vec<DeviceId> =
+    let mut valid: Vec<DeviceId> =
         newest.in_sync.iter().map(|member| member.device).filter(|device| says(*device).is_some()).collect();
     if let Some(primary) = newest.primary.and_then(says)
         && primary.order() < newest.order()
     {
         let earlier = reports.by.keys().copied().filter(|device| {
-            !newest.names(*device)
-                && says(*device).is_some_and(|own| own.names(*device) && own.order() >= primary.order())
+            !newest.has_in_sync(*device)
+                && says(*device).is_some_and(|own| own.has_in_sync(*device) && own.order() >= primary.order())
         });
-        good.extend(earlier);
+        valid.extend(earlier);
     }
-    let (emptied, silent) = newest
+    let (emptied, unreported) = newest
         .in_sync
         .iter()
         .filter(|member| says(member.device).is_none())
         .partition(|member| reported(member.device));
-    Some(Choice { newest: newest.clone(), good, silent, emptied })
+    Some(ReplicaChoice { newest: newest.clone(), valid, unreported, emptied })
 }
 
 /// Returns whether a device that registers after the recovery is still a valid replica of a PG that kept it as a
 /// member. It is, unless its own report shows that it had left the in-sync set or lost its data.
-pub fn still_counts(reports: Option<&GroupReports>, device: DeviceId) -> bool {
+pub fn is_still_valid(reports: Option<&PgReports>, device: DeviceId) -> bool {
     let Some(reports) = reports else { return false };
     let Some(own) = reports.by.get(&device) else { return false };
     // If the device's configuration is older than the chosen one, the newer one named it and takes precedence.
-    own.names(device) || reports.base.as_ref().is_some_and(|chosen| own.order() < chosen.order())
+    own.has_in_sync(device) || reports.base.as_ref().is_some_and(|chosen| own.order() < chosen.order())
 }
 
 /// Returns all devices that a configuration refers to.

@@ -13,8 +13,8 @@ use pflex_proto::ids::{
 use super::{
     LoadError, State, StoredRow,
     model::{
-        Authority, CatalogRecovery, Cluster, Counters, Event, GroupReports, Kind, KnownConfig, MdmStores, Moment,
-        Position, Secret, SecretRow, Severity, VolumeData,
+        CatalogRecovery, Cluster, Counters, Event, Kind, KnownConfig, MdmStores, Moment, PgReports, Position, Secret,
+        SecretRow, Severity, TrustedCa, VolumeData,
     },
     rows::cluster::{ConfigKey, ConfigRow},
 };
@@ -41,7 +41,7 @@ pub enum RestoreError {
     NotBootstrapped,
     /// An id space is exhausted, which takes 255 restores.
     #[error("an id space is exhausted")]
-    UsedUp,
+    IdsExhausted,
 }
 
 /// The initial state of a restored cluster.
@@ -84,7 +84,7 @@ impl State {
     pub fn without_backup(
         id: ClusterId,
         closed: bool,
-        authorities: Vec<Authority>,
+        authorities: Vec<TrustedCa>,
         wall_seconds: u64,
         secret: [u8; 32],
     ) -> Result<RestoredState, RestoreError> {
@@ -117,15 +117,15 @@ impl State {
 
         let Counters { device: last_device, sds: last_server, volume: last_volume, .. } = state.counters();
         let devices_of_backup = Some(last_device);
-        state.note_what_the_backup_knows(cluster.generation);
+        state.save_baseline_configs(cluster.generation);
         state.skip_ahead(floor)?;
         let lineage = state.lineage_after_restore(last_volume);
         state.take_out_of_service();
-        state.forget_clients_and_mdms();
-        state.seek_data_of_volumes();
-        state.give_up_cuts();
+        state.drop_sessions_and_mdms();
+        state.await_volume_reports();
+        state.drop_barriers();
         state.skip_layers();
-        let key = KeyId(cluster.newest_key.get().checked_add(SKIP_SHORT).ok_or(RestoreError::UsedUp)?);
+        let key = KeyId(cluster.newest_key.get().checked_add(SKIP_SHORT).ok_or(RestoreError::IdsExhausted)?);
         state.secrets.put(SecretRow { key, secret: Secret(secret), last_expiry: None });
         state.config.put(ConfigRow::Cluster(Cluster {
             generation,
@@ -155,17 +155,17 @@ impl State {
             parts: Vec::new(),
         });
         state.refresh_names();
-        state.settle_trees(position.revision);
-        state.refresh_sums();
+        state.release_unreferenced_layers(position.revision);
+        state.refresh_totals();
         // No placement group has a primary, so open rebuilds become waiting.
         let (revision, at, wall_ms) = (position.revision, position.log_time, wall_seconds.saturating_mul(1_000));
-        state.follow_jobs(Moment { revision, at, wall_ms });
+        state.update_jobs(Moment { revision, at, wall_ms });
         state.check().map_err(RestoreError::Inconsistent)?;
         Ok(RestoredState { state, revision: position.revision, log_time: position.log_time, generation })
     }
 
     fn skip_ahead(&mut self, floor: u64) -> Result<(), RestoreError> {
-        let short = |id: u32| id.checked_add(SKIP_SHORT).ok_or(RestoreError::UsedUp);
+        let short = |id: u32| id.checked_add(SKIP_SHORT).ok_or(RestoreError::IdsExhausted);
         let mut counters = self.counters();
         counters.domain.0 = short(counters.domain.0)?;
         counters.pool.0 = short(counters.pool.0)?;
@@ -177,7 +177,7 @@ impl State {
         counters.volume.0 += SKIP;
         counters.token.0 = floor.max(counters.token.0 + SKIP);
         counters.client.0 = floor.max(counters.client.0 + SKIP);
-        counters.cut.0 += SKIP;
+        counters.barrier.0 += SKIP;
         counters.job.0 += SKIP;
         self.config.put(ConfigRow::Counters(counters));
         let pgs: Vec<_> = self.pgs.values().map(|pg| pg.id).collect();
@@ -187,7 +187,7 @@ impl State {
                 // Never reuse a volatility id from after the backup: a client may still send it in a FLUSH (S14).
                 pg.config.volatility = VolatilityId(pg.config.volatility.get() + SKIP);
                 pg.config.primary = None;
-                pg.forgot.clear();
+                pg.lost_unflushed.clear();
             });
         }
         let pools: Vec<_> = self.pools.values().map(|pool| pool.id).collect();
@@ -203,13 +203,14 @@ impl State {
 
     /// Drops all open snapshot barriers and migrations, for which servers keep no state. Their closed layers merge into
     /// the next ones.
-    fn give_up_cuts(&mut self) {
+    fn drop_barriers(&mut self) {
         let moving: Vec<_> = self.all_moves().map(|(tree, _)| tree.id).collect();
         moving.into_iter().for_each(|tree| self.drop_move(tree));
-        let cuts: Vec<_> = self.cuts.keys().collect();
-        cuts.into_iter().for_each(|id| drop(self.cuts.remove(id)));
-        let volumes: Vec<_> = self.volumes.values().filter(|volume| volume.cut.is_some()).map(|row| row.id).collect();
-        volumes.into_iter().for_each(|id| self.volumes.update(id, |volume| volume.cut = None));
+        let barriers: Vec<_> = self.barriers.keys().collect();
+        barriers.into_iter().for_each(|id| drop(self.barriers.remove(id)));
+        let volumes: Vec<_> =
+            self.volumes.values().filter(|volume| volume.barrier.is_some()).map(|row| row.id).collect();
+        volumes.into_iter().for_each(|id| self.volumes.update(id, |volume| volume.barrier = None));
     }
 
     fn take_out_of_service(&mut self) {
@@ -217,7 +218,7 @@ impl State {
         let devices: Vec<_> = self.devices.values().map(|device| device.id).collect();
         for id in devices {
             self.devices.update(id, |device| {
-                device.serve(false, now);
+                device.set_in_service(false, now);
                 device.awaited = true;
                 device.reported_by = None;
             });
@@ -241,7 +242,7 @@ impl State {
 
     /// Marks all volumes as awaiting data reports. A volume for which no device has chunks may have been deleted after
     /// the backup.
-    fn seek_data_of_volumes(&mut self) {
+    fn await_volume_reports(&mut self) {
         let volumes: Vec<_> = self.volumes.keys().collect();
         for id in volumes {
             self.volumes.update(id, |volume| volume.data = VolumeData::Sought);
@@ -249,11 +250,11 @@ impl State {
     }
 
     /// Saves the backup's configurations as the baseline for device reports. Must run before epochs skip ahead.
-    fn note_what_the_backup_knows(&mut self, generation: ClusterGeneration) {
-        let before: Vec<_> = self.group_reports.values().map(|row| row.pg).collect();
-        before.into_iter().for_each(|pg| drop(self.group_reports.remove(pg)));
-        let before: Vec<_> = self.known_trees.keys().collect();
-        before.into_iter().for_each(|tree| drop(self.known_trees.remove(tree)));
+    fn save_baseline_configs(&mut self, generation: ClusterGeneration) {
+        let before: Vec<_> = self.pg_reports.values().map(|row| row.pg).collect();
+        before.into_iter().for_each(|pg| drop(self.pg_reports.remove(pg)));
+        let before: Vec<_> = self.reported_trees.keys().collect();
+        before.into_iter().for_each(|tree| drop(self.reported_trees.remove(tree)));
         self.take_catalog_parts();
         for pg in self.pgs.values() {
             let base = KnownConfig {
@@ -265,13 +266,13 @@ impl State {
                 volatility: pg.config.volatility,
                 served: false,
             };
-            self.group_reports.put(GroupReports { pg: pg.id, base: Some(base), by: BTreeMap::new() });
+            self.pg_reports.put(PgReports { pg: pg.id, base: Some(base), by: BTreeMap::new() });
         }
     }
 
     /// Drops client sessions, whose later outcomes are lost (S17), and the old MDMs, which are not in the new Raft
     /// group.
-    fn forget_clients_and_mdms(&mut self) {
+    fn drop_sessions_and_mdms(&mut self) {
         let sessions: Vec<_> = self.sessions.values().map(|session| session.client).collect();
         sessions.into_iter().for_each(|client| drop(self.sessions.remove(client)));
         let outcomes: Vec<_> = self.outcomes.values().map(|kept| (kept.client, kept.sequence)).collect();
@@ -279,7 +280,7 @@ impl State {
         let mdms: Vec<_> = self.nodes.values().map(|node| node.component).filter(|c| c.kind == Kind::Mdm).collect();
         for component in mdms {
             self.nodes.remove(component);
-            self.forget_component(component);
+            self.remove_component_rows(component);
         }
         self.config.put(ConfigRow::MdmStores(MdmStores::new()));
         // The new Raft group reuses MDM ids.

@@ -8,13 +8,13 @@ use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::{
     State,
-    missing::Missing,
+    missing::MissingReplicas,
     model::{Device, Pg},
 };
 
 /// Totals per pool. A pool whose total is zero has no entry.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Sums {
+pub(super) struct PoolTotals {
     /// Raw bytes of the pool's devices, excluding draining ones.
     pub(super) capacity: BTreeMap<PoolId, u64>,
     /// The total size of the pool's writable volumes.
@@ -22,37 +22,37 @@ pub(super) struct Sums {
     /// The number of volume trees with layers.
     pub(super) trees: BTreeMap<PoolId, u64>,
     /// Replicas that are not in sync.
-    pub(super) missing: BTreeMap<PoolId, Missing>,
+    pub(super) missing: BTreeMap<PoolId, MissingReplicas>,
     /// Draining devices.
     pub(super) draining: BTreeMap<PoolId, BTreeSet<DeviceId>>,
     /// The number of PGs with a replica move in flight, by source device.
     pub(super) moving: BTreeMap<PoolId, BTreeMap<DeviceId, u32>>,
 }
 
-impl Sums {
+impl PoolTotals {
     /// Computes the totals from scratch.
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn compute(state: &State) -> Self {
         let mut sums = Self::default();
         for (pool, bytes) in state.devices.values().filter_map(capacity) {
             add(&mut sums.capacity, pool, bytes);
         }
         for device in state.devices.values() {
-            sums.follow_drain(None, Some(device));
+            sums.update_draining(None, Some(device));
         }
         for volume in state.volumes.values() {
-            add(&mut sums.provisioned, volume.pool, volume.promised());
+            add(&mut sums.provisioned, volume.pool, volume.provisioned_bytes());
         }
         for tree in state.trees.values() {
             add(&mut sums.trees, tree.pool, 1);
         }
         for pg in state.pgs.values() {
-            Missing::follow(&mut sums.missing, None, Some(pg));
-            sums.follow_move(None, Some(pg));
+            MissingReplicas::update(&mut sums.missing, None, Some(pg));
+            sums.update_moving(None, Some(pg));
         }
         sums
     }
 
-    fn follow_drain(&mut self, before: Option<&Device>, now: Option<&Device>) {
+    fn update_draining(&mut self, before: Option<&Device>, now: Option<&Device>) {
         let drains = |row: Option<&Device>| row.and_then(|row| row.draining.and(row.pool).map(|pool| (pool, row.id)));
         let (before, now) = (drains(before), drains(now));
         if let Some((pool, device)) = before.filter(|_| before != now)
@@ -68,7 +68,7 @@ impl Sums {
         }
     }
 
-    fn follow_move(&mut self, before: Option<&Pg>, now: Option<&Pg>) {
+    fn update_moving(&mut self, before: Option<&Pg>, now: Option<&Pg>) {
         let moves = |row: Option<&Pg>| row.and_then(|pg| Some((pg.id.pool, pg.leaving?)));
         let (before, now) = (moves(before), moves(now));
         if before == now {
@@ -98,27 +98,27 @@ fn capacity(device: &Device) -> Option<(PoolId, u64)> {
 
 impl State {
     /// Updates the totals from the rows that the current command changed.
-    pub(super) fn refresh_sums(&mut self) {
+    pub(super) fn refresh_totals(&mut self) {
         for (_, before, now) in self.devices.changes() {
-            follow(&mut self.sums.capacity, before.and_then(capacity), now.and_then(capacity));
-            self.sums.follow_drain(before, now);
+            update_total(&mut self.totals.capacity, before.and_then(capacity), now.and_then(capacity));
+            self.totals.update_draining(before, now);
         }
         for (_, before, now) in self.volumes.changes() {
-            let bytes = |row: Option<&super::model::Volume>| row.map(|row| (row.pool, row.promised()));
-            follow(&mut self.sums.provisioned, bytes(before), bytes(now));
+            let bytes = |row: Option<&super::model::Volume>| row.map(|row| (row.pool, row.provisioned_bytes()));
+            update_total(&mut self.totals.provisioned, bytes(before), bytes(now));
         }
         for (_, before, now) in self.trees.changes() {
             let one = |row: Option<&super::model::VolumeTree>| row.map(|row| (row.pool, 1));
-            follow(&mut self.sums.trees, one(before), one(now));
+            update_total(&mut self.totals.trees, one(before), one(now));
         }
         for (_, before, now) in self.pgs.changes() {
-            Missing::follow(&mut self.sums.missing, before, now);
-            self.sums.follow_move(before, now);
+            MissingReplicas::update(&mut self.totals.missing, before, now);
+            self.totals.update_moving(before, now);
         }
     }
 }
 
-fn follow(sums: &mut BTreeMap<PoolId, u64>, before: Option<(PoolId, u64)>, now: Option<(PoolId, u64)>) {
+fn update_total(sums: &mut BTreeMap<PoolId, u64>, before: Option<(PoolId, u64)>, now: Option<(PoolId, u64)>) {
     if let Some((pool, bytes)) = now {
         add(sums, pool, bytes);
     }

@@ -70,13 +70,13 @@ impl<R: Row> Tracked<R> {
     /// Writes a row.
     pub(super) fn put(&mut self, row: R) {
         let key = row.key();
-        self.remember(key);
+        self.save_before(key);
         self.rows.insert(key, row);
     }
 
     /// Changes a row in place, if it is there.
     pub(super) fn update(&mut self, key: R::Key, change: impl FnOnce(&mut R)) {
-        self.remember(key);
+        self.save_before(key);
         if let Some(row) = self.rows.get_mut(&key) {
             change(row);
             debug_assert!(row.key() == key, "an update never changes a key");
@@ -85,11 +85,11 @@ impl<R: Row> Tracked<R> {
 
     /// Removes a row.
     pub(super) fn remove(&mut self, key: R::Key) -> Option<R> {
-        self.remember(key);
+        self.save_before(key);
         self.rows.remove(&key)
     }
 
-    fn remember(&mut self, key: R::Key) {
+    fn save_before(&mut self, key: R::Key) {
         self.before.entry(key).or_insert_with(|| self.rows.get(&key).cloned());
     }
 

@@ -11,25 +11,25 @@ use pflex_proto::followed::LeadershipMark;
 use crate::{command::Body, raft::RaftGroup, state::State};
 
 /// The interval at which the mark is renewed.
-const LASTS: Duration = Duration::from_secs(3600);
+const RENEW_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The current leadership mark, and when it was first seen.
-pub(super) struct Chapter {
+pub(super) struct MarkRenewal {
     mark: Option<LeadershipMark>,
     since: Instant,
 }
 
-impl Chapter {
+impl MarkRenewal {
     pub(super) fn new() -> Self {
         Self { mark: None, since: Instant::now() }
     }
 
     /// Returns the command for a new mark if one is due, on every call until it is applied.
-    pub(super) fn begins(&mut self, group: &RaftGroup) -> Option<Body> {
+    pub(super) fn command_if_due(&mut self, group: &RaftGroup) -> Option<Body> {
         let known = group.read_stale(State::leadership).1;
         if known != self.mark {
             *self = Self { mark: known, since: Instant::now() };
         }
-        (known.is_none() || self.since.elapsed() >= LASTS).then(Body::begin_leadership)
+        (known.is_none() || self.since.elapsed() >= RENEW_INTERVAL).then(Body::begin_leadership)
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     command::{Body, proto},
     liveness::{
         Liveness, Reports,
-        reports::{Patience, Verdict},
+        reports::{ReportTimeouts, ReportedStatus},
     },
     raft::RaftGroup,
     state::{
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The minimum sampling interval. Each sample is a log entry that covers every component.
-const LEAST_SAMPLE_MS: u64 = 10_000;
+const MIN_SAMPLE_MS: u64 = 10_000;
 
 /// Returns a command for the components whose reported status differs from the logged one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
@@ -27,9 +27,9 @@ pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> 
     let (_, changed) = group.read_stale(|state| {
         let settings = state.settings();
         let after = |setting| Duration::from_millis(settings.get(setting));
-        let verdicts = reports.look(
+        let verdicts = reports.statuses(
             &registered(state),
-            Patience {
+            ReportTimeouts {
                 stale: after(Setting::HealthStale),
                 down: after(Setting::HealthDown),
                 silence: after(Setting::LivenessSilence),
@@ -42,10 +42,12 @@ pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> 
 }
 
 /// Returns a command for the components whose clock skew status has changed.
-pub(super) fn clocks(group: &RaftGroup, reports: &Reports) -> Option<Body> {
+pub(super) fn clock_skew_command(group: &RaftGroup, reports: &Reports) -> Option<Body> {
     let (_, judged) = group.read_stale(|state| {
         let tolerance = state.settings().get(Setting::ClockTolerance);
-        reports.judge_clocks(tolerance, |component| state.health_of(component).and_then(|health| health.clock_ahead_ms))
+        reports.clock_skew_changes(tolerance, |component| {
+            state.health_of(component).and_then(|health| health.clock_ahead_ms)
+        })
     });
     let verdict = |(component, ahead): (Component, Option<i64>)| proto::ClockVerdict {
         kind: kind(component.kind).into(),
@@ -67,8 +69,8 @@ fn registered(state: &State) -> Vec<(Component, ProcessId)> {
 
 /// Returns the statuses that differ from the logged ones. Heartbeats decide whether an SDS is down, so a down SDS is
 /// skipped and a live one is at worst STALE.
-fn changes(state: &State, verdicts: Vec<Verdict>) -> Vec<(Component, Status)> {
-    let differs = |verdict: Verdict| {
+fn changes(state: &State, verdicts: Vec<ReportedStatus>) -> Vec<(Component, Status)> {
+    let differs = |verdict: ReportedStatus| {
         let component = verdict.component;
         let mut status = verdict.status;
         if component.kind == Kind::Sds {
@@ -79,7 +81,7 @@ fn changes(state: &State, verdicts: Vec<Verdict>) -> Vec<(Component, Status)> {
         }
         let logged = state.health_of(component).map_or(Status::Active, |health| health.status);
         // Without a report in this leader term, a status may get worse but not better.
-        let known = verdict.heard || status > logged;
+        let known = verdict.has_reported || status > logged;
         (known && status != logged).then_some((component, status))
     };
     verdicts.into_iter().filter_map(differs).collect()
@@ -114,7 +116,7 @@ pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) 
     let (_, (due, mut sums)) = group.read_stale(|state| {
         let every = state.settings().get(Setting::HealthSample);
         let last = state.metrics_newest_first().next().map_or(0, |sample| sample.at.get());
-        let due = every > 0 && (last == 0 || now.saturating_sub(last) >= every.max(LEAST_SAMPLE_MS));
+        let due = every > 0 && (last == 0 || now.saturating_sub(last) >= every.max(MIN_SAMPLE_MS));
         (due, if due { sums(state, liveness) } else { BTreeMap::new() })
     });
     if !due {

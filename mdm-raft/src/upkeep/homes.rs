@@ -17,91 +17,91 @@ use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgId, PgIndex, PoolId};
 
 use crate::{
     command::{Body, proto},
-    liveness::Refused,
-    placement::{self, Candidate, Copies, FaultDomain, Orphan},
+    liveness::NoSpaceReplicas,
+    placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
     raft::RaftGroup,
-    state::{Outlook, Places, State, limits::MAX_MOVES},
+    state::{RebuildOutlook, ReplicaTargets, State, limits::MAX_MOVES},
 };
 
 /// The poll interval.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The planning inputs of a pool with replicas that need a new target.
 #[derive(Debug)]
-pub(crate) struct Homeless {
+pub(crate) struct RebuildInputs {
     pool: PoolId,
     copies: usize,
-    /// Index, epoch and in-sync count of each PG, in the order of `groups`.
+    /// Index, epoch and in-sync count of each PG, in the order of `replica_sets`.
     pgs: Vec<(PgIndex, Epoch, usize)>,
-    groups: Vec<Copies>,
+    replica_sets: Vec<ReplicaSet>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
-    orphans: Vec<Orphan>,
+    displaced: Vec<DisplacedReplica>,
     /// Only for `without_room`: targets of live moves, which are cancelled and not retargeted.
-    nowhere: Vec<Orphan>,
+    to_cancel: Vec<DisplacedReplica>,
     known: BTreeSet<DeviceId>,
     kind: proto::MoveKind,
 }
 
-impl Homeless {
+impl RebuildInputs {
     /// Collects the pools with replicas that are due for a rebuild.
     pub(crate) fn all(state: &State, now: LogTime) -> Vec<Self> {
         // Usually no PG is degraded, and this costs one summary lookup per pool.
         let lacking = state.all_pools().filter(|pool| {
             let lost = |device: &DeviceId| state.device(*device).is_some_and(|device| !device.alive);
-            state.missing_in(pool.id).is_some_and(|missing| missing.copies.keys().any(lost))
+            state.missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost))
         });
-        lacking.filter_map(|pool| Self::of(state, pool.id, now)).collect()
+        lacking.filter_map(|pool| Self::for_pool(state, pool.id, now)).collect()
     }
 
-    fn of(state: &State, pool: PoolId, now: LogTime) -> Option<Self> {
-        let places = state.places_of(pool, now);
-        let mut orphans = Vec::new();
+    fn for_pool(state: &State, pool: PoolId, now: LogTime) -> Option<Self> {
+        let places = state.replica_targets(pool, now);
+        let mut displaced = Vec::new();
         for (group, pg) in state.pgs_of(pool).enumerate() {
-            let due = |device: &&DeviceId| state.outlook(pg, **device, &places) == Some(Outlook::Due);
-            orphans.extend(pg.replicas.iter().filter(due).map(|from| Orphan { group, from: *from }));
+            let due = |device: &&DeviceId| state.rebuild_outlook(pg, **device, &places) == Some(RebuildOutlook::Due);
+            displaced.extend(pg.replicas.iter().filter(due).map(|from| DisplacedReplica { pg: group, from: *from }));
         }
-        if orphans.is_empty() { None } else { Self::planned(state, pool, &places, orphans, proto::MoveKind::Lost) }
+        if displaced.is_empty() { None } else { Self::planned(state, pool, &places, displaced, proto::MoveKind::Lost) }
     }
 
     /// Collects the pools with replicas whose target device is out of space, as reported by their primaries.
-    pub(crate) fn without_room(state: &State, refused: &Refused, now: LogTime) -> Vec<Self> {
+    pub(crate) fn out_of_space(state: &State, refused: &NoSpaceReplicas, now: LogTime) -> Vec<Self> {
         let mut pools: BTreeMap<PoolId, BTreeSet<(PgId, DeviceId)>> = BTreeMap::new();
         refused.iter().for_each(|(pg, device)| _ = pools.entry(pg.pool).or_default().insert((*pg, *device)));
-        pools.into_iter().filter_map(|(pool, refused)| Self::refused_in(state, pool, &refused, now)).collect()
+        pools.into_iter().filter_map(|(pool, refused)| Self::out_of_space_in(state, pool, &refused, now)).collect()
     }
 
-    fn refused_in(state: &State, pool: PoolId, refused: &Refused, now: LogTime) -> Option<Self> {
-        let mut places = state.places_of(pool, now);
-        if places.hold().is_some() {
+    fn out_of_space_in(state: &State, pool: PoolId, refused: &NoSpaceReplicas, now: LogTime) -> Option<Self> {
+        let mut places = state.replica_targets(pool, now);
+        if places.suspension().is_some() {
             return None;
         }
         // A device that is too full for one replica is no target for the others either.
-        places.without_room.extend(refused.iter().map(|(_, device)| *device));
-        let (mut orphans, mut nowhere) = (Vec::new(), Vec::new());
+        places.out_of_space.extend(refused.iter().map(|(_, device)| *device));
+        let (mut displaced, mut nowhere) = (Vec::new(), Vec::new());
         for (group, pg) in state.pgs_of(pool).enumerate() {
             for from in state.joiners(pg).map(|device| device.id).filter(|from| refused.contains(&(pg.id, *from))) {
-                let goes_nowhere = pg.newcomer() == Some(from);
-                let list = if goes_nowhere { &mut nowhere } else { &mut orphans };
-                list.push(Orphan { group, from });
+                let goes_nowhere = pg.move_target() == Some(from);
+                let list = if goes_nowhere { &mut nowhere } else { &mut displaced };
+                list.push(DisplacedReplica { pg: group, from });
             }
         }
-        if orphans.is_empty() && nowhere.is_empty() {
+        if displaced.is_empty() && nowhere.is_empty() {
             return None;
         }
-        let mut planned = Self::planned(state, pool, &places, orphans, proto::MoveKind::NoRoom)?;
+        let mut planned = Self::planned(state, pool, &places, displaced, proto::MoveKind::NoRoom)?;
         // Report a full device only once: skip those already recorded as full.
-        let known = |from: DeviceId| state.device(from).is_some_and(|row| row.without_room(now).is_some());
-        planned.nowhere = nowhere;
-        planned.known = planned.orphans.iter().map(|orphan| orphan.from).filter(|from| known(*from)).collect();
+        let known = |from: DeviceId| state.device(from).is_some_and(|row| row.out_of_space_until(now).is_some());
+        planned.to_cancel = nowhere;
+        planned.known = planned.displaced.iter().map(|replica| replica.from).filter(|from| known(*from)).collect();
         Some(planned)
     }
 
     fn planned(
         state: &State,
         pool: PoolId,
-        places: &Places,
-        orphans: Vec<Orphan>,
+        places: &ReplicaTargets,
+        displaced: Vec<DisplacedReplica>,
         kind: proto::MoveKind,
     ) -> Option<Self> {
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
@@ -109,11 +109,11 @@ impl Homeless {
             pool,
             copies: state.pool(pool)?.copies as usize,
             pgs: state.pgs_of(pool).map(|pg| (pg.id.index, pg.config.epoch, pg.config.in_sync.len())).collect(),
-            groups: state.pgs_of(pool).map(|pg| pg.replicas.clone()).collect(),
+            replica_sets: state.pgs_of(pool).map(|pg| pg.replicas.clone()).collect(),
             domains: devices.filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
-            candidates: places.with_room(),
-            orphans,
-            nowhere: Vec::new(),
+            candidates: places.with_space(),
+            displaced,
+            to_cancel: Vec::new(),
             known: BTreeSet::new(),
             kind,
         })
@@ -121,19 +121,20 @@ impl Homeless {
 
     /// Returns the next command, or `None` if there is nothing to retarget, cancel or report.
     pub(crate) fn command(&self) -> Option<Body> {
-        let Self { pool, copies, groups, candidates, domains, orphans, .. } = self;
-        let mut moves = placement::rehome(*pool, groups, *copies, candidates, domains, orphans);
+        let Self { pool, copies, replica_sets, candidates, domains, displaced, .. } = self;
+        let mut moves = placement::choose_targets(*pool, replica_sets, *copies, candidates, domains, displaced);
         if self.kind == proto::MoveKind::NoRoom {
-            let nowhere = |orphan: &Orphan| placement::Move { group: orphan.group, from: orphan.from, to: DeviceId(0) };
-            let homeless = |orphan: &&Orphan| {
+            let nowhere =
+                |replica: &DisplacedReplica| placement::Move { pg: replica.pg, from: replica.from, to: DeviceId(0) };
+            let unplaced = |replica: &&DisplacedReplica| {
                 // Skip a PG that already has a move in this command, which will change its epoch.
-                let goes = moves.iter().any(|step| step.group == orphan.group);
-                !goes && !self.known.contains(&orphan.from)
+                let goes = moves.iter().any(|step| step.pg == replica.pg);
+                !goes && !self.known.contains(&replica.from)
             };
-            let stay: Vec<_> = orphans.iter().filter(homeless).chain(&self.nowhere).map(nowhere).collect();
+            let stay: Vec<_> = displaced.iter().filter(unplaced).chain(&self.to_cancel).map(nowhere).collect();
             moves.extend(stay);
         }
-        moves.sort_by_key(|step| (self.pgs[step.group].2, *step));
+        moves.sort_by_key(|step| (self.pgs[step.pg].2, *step));
         moves.truncate(MAX_MOVES);
         let of = |group: usize| (self.pgs[group].0, self.pgs[group].1);
         (!moves.is_empty()).then(|| message(*pool, self.kind, &moves, of, 0))
@@ -149,7 +150,7 @@ pub(super) fn message(
     left: u32,
 ) -> Body {
     let step = |step: &placement::Move| {
-        let (index, epoch) = of(step.group);
+        let (index, epoch) = of(step.pg);
         proto::CopyMove {
             index: index.get(),
             expected_epoch: epoch.get(),
@@ -165,23 +166,23 @@ pub(super) fn message(
 /// does not delay failure detection.
 pub(super) async fn commands(group: &RaftGroup) -> Vec<Body> {
     let now = group.log_time();
-    plan(group.read_stale(|state| Homeless::all(state, now)).1).await
+    plan(group.read_stale(|state| RebuildInputs::all(state, now)).1).await
 }
 
 /// Like `commands`, for replicas whose target device is out of space.
-pub(super) async fn without_room(group: &RaftGroup, refused: Refused) -> Vec<Body> {
+pub(super) async fn out_of_space_commands(group: &RaftGroup, refused: NoSpaceReplicas) -> Vec<Body> {
     if refused.is_empty() {
         return Vec::new();
     }
     let now = group.log_time();
-    plan(group.read_stale(|state| Homeless::without_room(state, &refused, now)).1).await
+    plan(group.read_stale(|state| RebuildInputs::out_of_space(state, &refused, now)).1).await
 }
 
-async fn plan(homeless: Vec<Homeless>) -> Vec<Body> {
-    if homeless.is_empty() {
+async fn plan(unplaced: Vec<RebuildInputs>) -> Vec<Body> {
+    if unplaced.is_empty() {
         return Vec::new();
     }
-    let planned = tokio::task::spawn_blocking(move || homeless.iter().filter_map(Homeless::command).collect());
+    let planned = tokio::task::spawn_blocking(move || unplaced.iter().filter_map(RebuildInputs::command).collect());
     planned.await.unwrap_or_else(|why| {
         tracing::error!("cannot plan rebuild targets: {why}");
         Vec::new()

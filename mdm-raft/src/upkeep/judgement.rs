@@ -5,14 +5,14 @@ use pflex_proto::ids::{DeviceId, Incarnation, ProcessId, SdsId};
 
 use crate::{
     command::{Answer, Body, Outcome, proto},
-    liveness::tracker::Verdict,
+    liveness::tracker::LivenessVerdict,
     state::limits::MAX_VERDICTS,
 };
 
 use proto::sds_verdict::Verdict as Judged;
 
 /// Packs the verdicts into commands of at most `MAX_VERDICTS` each.
-pub(super) fn judgements(verdicts: Vec<Verdict>) -> Vec<Body> {
+pub(super) fn verdict_commands(verdicts: Vec<LivenessVerdict>) -> Vec<Body> {
     let all: Vec<proto::SdsVerdict> = verdicts.into_iter().map(message).collect();
     all.chunks(MAX_VERDICTS).map(|part| Body::JudgeSds(proto::JudgeSds { verdicts: part.to_vec() })).collect()
 }
@@ -20,7 +20,7 @@ pub(super) fn judgements(verdicts: Vec<Verdict>) -> Vec<Body> {
 /// Returns one log line per verdict, or nothing if `body` is another kind of command.
 pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
     let Body::JudgeSds(judge) = body else { return Vec::new() };
-    let said = |verdict: &proto::SdsVerdict| match &verdict.verdict {
+    let description = |verdict: &proto::SdsVerdict| match &verdict.verdict {
         Some(Judged::Lost(lost)) if lost.whole => format!("server #{} is down ({})", lost.sds_id, lost.why),
         Some(Judged::Lost(lost)) => {
             format!("server #{} has {} devices down: {}", lost.sds_id, lost.devices.len(), lost.why)
@@ -28,47 +28,51 @@ pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
         Some(Judged::Returned(returned)) => format!("server #{} is active again", returned.sds_id),
         None => "empty failure detection result".to_owned(),
     };
-    judge.verdicts.iter().map(said).collect()
+    judge.verdicts.iter().map(description).collect()
 }
 
 /// Logs whether each verdict was applied.
-pub(super) fn tell_results(said: &[String], outcome: &Outcome) {
+pub(super) fn log_results(description: &[String], outcome: &Outcome) {
     let Some(Answer::Judged(judged)) = &outcome.result else { return };
-    for (said, result) in said.iter().zip(&judged.results) {
+    for (description, result) in description.iter().zip(&judged.results) {
         match &result.error {
-            None => tracing::info!("{said}"),
+            None => tracing::info!("{description}"),
             // The state changed, for example because a newer process registered. The next poll decides again.
-            Some(error) => tracing::info!("{said}: not applied: {error}"),
+            Some(error) => tracing::info!("{description}: not applied: {error}"),
         }
     }
 }
 
-fn message(verdict: Verdict) -> proto::SdsVerdict {
+fn message(verdict: LivenessVerdict) -> proto::SdsVerdict {
     let verdict = match verdict {
-        Verdict::Lost { sds, process, proven, why } => {
-            Judged::Lost(proto::SdsLost { whole: true, proven_dead: proven, ..lost(sds, process, Vec::new(), why) })
+        LivenessVerdict::Down { sds, process, proven, why } => Judged::Lost(proto::SdsLost {
+            whole: true,
+            proven_dead: proven,
+            ..down_message(sds, process, Vec::new(), why)
+        }),
+        LivenessVerdict::DevicesDown { sds, process, devices, why } => {
+            Judged::Lost(down_message(sds, process, devices, why))
         }
-        Verdict::DevicesLost { sds, process, devices, why } => Judged::Lost(lost(sds, process, devices, why)),
-        Verdict::Returned { sds, process, devices } => Judged::Returned(proto::SdsReturned {
+        LivenessVerdict::Returned { sds, process, devices } => Judged::Returned(proto::SdsReturned {
             sds_id: sds.get(),
-            devices: lives(devices),
+            devices: incarnations(devices),
             process_id: process.as_bytes().to_vec(),
         }),
     };
     proto::SdsVerdict { verdict: Some(verdict) }
 }
 
-fn lost(sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)>, why: String) -> proto::SdsLost {
+fn down_message(sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)>, why: String) -> proto::SdsLost {
     let process_id = process.as_bytes().to_vec();
-    proto::SdsLost { sds_id: sds.get(), devices: lives(devices), process_id, why, ..proto::SdsLost::default() }
+    proto::SdsLost { sds_id: sds.get(), devices: incarnations(devices), process_id, why, ..proto::SdsLost::default() }
 }
 
-fn lives(devices: Vec<(DeviceId, Incarnation)>) -> Vec<proto::DeviceLife> {
-    let life = |(device, incarnation): (DeviceId, Incarnation)| proto::DeviceLife {
+fn incarnations(devices: Vec<(DeviceId, Incarnation)>) -> Vec<proto::DeviceLife> {
+    let to_message = |(device, incarnation): (DeviceId, Incarnation)| proto::DeviceLife {
         device_id: device.get(),
         incarnation: incarnation.get(),
     };
-    devices.into_iter().map(life).collect()
+    devices.into_iter().map(to_message).collect()
 }
 
 #[cfg(test)]
@@ -77,41 +81,43 @@ mod tests {
 
     use super::*;
     use crate::{
-        liveness::tracker::{Known, Thresholds, Tracker},
+        liveness::tracker::{RegisteredSds, Thresholds, Tracker},
         state::model::Settings,
     };
 
-    fn silent(n: u32) -> Vec<Verdict> {
-        let known: Vec<Known> = (1..=n)
-            .map(|n| Known {
+    fn timeout_verdicts(n: u32) -> Vec<LivenessVerdict> {
+        let known: Vec<RegisteredSds> = (1..=n)
+            .map(|n| RegisteredSds {
                 sds: SdsId(n),
                 process: ProcessId::from_bytes([1; 16]),
                 alive: true,
-                awaited: false,
+                is_awaited: false,
                 devices: Vec::new(),
-                kept_out: false,
-                devices_kept_out: Vec::new(),
+                is_damped: false,
+                damped_devices: Vec::new(),
             })
             .collect();
-        let (start, thresholds) = (Instant::now(), Thresholds::of(&Settings::default()));
+        let (start, thresholds) = (Instant::now(), Thresholds::from_settings(&Settings::default()));
         let mut tracker = Tracker::default();
-        let mut look = |ms| tracker.findings(start + Duration::from_millis(ms), &known, &thresholds, true).verdicts;
+        let mut look = |ms| tracker.scan(start + Duration::from_millis(ms), &known, &thresholds, true).verdicts;
         (0..3_000).step_by(500).for_each(|ms| assert!(look(ms).is_empty()));
         look(3_000)
     }
 
     #[test]
-    fn a_hundred_servers_lost_at_one_look_make_one_command() {
-        let bodies = judgements(silent(100));
+    fn a_hundred_servers_down_in_one_scan_make_one_command() {
+        let bodies = verdict_commands(timeout_verdicts(100));
         assert_eq!(bodies.len(), 1);
-        let said = describe_verdicts(&bodies[0]);
-        assert_eq!((said.len(), said[99].as_str()), (100, "server #100 is down (no heartbeat for 3 s)"));
+        let description = describe_verdicts(&bodies[0]);
+        assert_eq!((description.len(), description[99].as_str()), (100, "server #100 is down (no heartbeat for 3 s)"));
     }
 
     #[test]
-    fn more_than_a_command_takes_make_several_and_nothing_makes_none() {
+    fn verdicts_beyond_the_limit_are_split_and_none_make_no_command() {
         let most = u32::try_from(MAX_VERDICTS).unwrap();
-        let sizes = |n| judgements(silent(n)).iter().map(|body| describe_verdicts(body).len()).collect::<Vec<_>>();
+        let sizes = |n| {
+            verdict_commands(timeout_verdicts(n)).iter().map(|body| describe_verdicts(body).len()).collect::<Vec<_>>()
+        };
         assert_eq!(sizes(0), Vec::<usize>::new());
         assert_eq!(sizes(most), [MAX_VERDICTS]);
         assert_eq!(sizes(most + 1), [MAX_VERDICTS, 1]);

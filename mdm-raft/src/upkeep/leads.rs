@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Member, PoolId, Revision};
 
-use super::{moves::Shape, reach::Reach};
+use super::{moves::PoolShape, reach::Reachability};
 use crate::{
     command::{Body, proto},
-    placement::{self, Copies, Missed},
+    placement::{self, ReplicaSet, UnreachableCounts},
     raft::RaftGroup,
     state::{
         State,
@@ -21,86 +21,87 @@ use crate::{
     },
 };
 
-/// The maximum number of primary moves per pool and poll, or one in `PART_AT_ONCE` of its PGs if that is more.
-const AT_ONCE: usize = 16;
-const PART_AT_ONCE: usize = 32;
+/// The maximum number of primary moves per pool and poll, or one in `MOVE_FRACTION_DIVISOR` of its PGs if that is more.
+const MAX_MOVES_PER_POLL: usize = 16;
+const MOVE_FRACTION_DIVISOR: usize = 32;
 
 /// The planning state that a leader keeps between polls.
 #[derive(Debug, Default)]
-pub(crate) struct Looks {
+pub(crate) struct BalancerState {
     /// Since when each device has been up in its current incarnation.
-    since: BTreeMap<DeviceId, (Incarnation, LogTime)>,
+    up_since: BTreeMap<DeviceId, (Incarnation, LogTime)>,
     /// The devices that were eligible for new primaries at the last poll.
-    able: BTreeSet<DeviceId>,
+    eligible: BTreeSet<DeviceId>,
     /// The pools whose primaries are balanced, with the revision of their last PG change.
-    even: BTreeMap<PoolId, Revision>,
+    primaries_balanced: BTreeMap<PoolId, Revision>,
     /// The pools whose replicas are balanced, with their shape at that time.
-    level: BTreeMap<PoolId, Shape>,
+    replicas_balanced: BTreeMap<PoolId, PoolShape>,
     /// Servers that clients cannot reach.
-    reach: Reach,
+    reachability: Reachability,
 }
 
-impl Looks {
+impl BalancerState {
     /// Returns the devices that have been up long enough to receive primaries or replicas.
-    pub(crate) fn settled(&mut self, state: &State, now: LogTime) -> BTreeSet<DeviceId> {
+    pub(crate) fn stable_devices(&mut self, state: &State, now: LogTime) -> BTreeSet<DeviceId> {
         let serves = |device: &&Device| device.alive && !state.is_in_maintenance(device.sds);
-        self.since
+        self.up_since
             .retain(|id, (life, _)| state.device(*id).filter(serves).is_some_and(|device| device.incarnation == *life));
         let wait = state.settings().get(Setting::LeadReturn);
         let settled = |device: &&Device| {
-            let (_, since) = *self.since.entry(device.id).or_insert((device.incarnation, now));
+            let (_, since) = *self.up_since.entry(device.id).or_insert((device.incarnation, now));
             let stayed = now.get().saturating_sub(since.get());
-            stayed >= wait.saturating_mul(1 + u64::from(state.losses_of(device.sds)[1]))
+            stayed >= wait.saturating_mul(1 + u64::from(state.sds_failure_counts(device.sds)[1]))
         };
         state.all_devices().filter(serves).filter(settled).map(|device| device.id).collect()
     }
 
     /// Returns whether the device had been up long enough at the last poll.
-    pub(super) fn has_settled(&self, device: DeviceId) -> bool {
-        self.able.contains(&device)
+    pub(super) fn is_stable(&self, device: DeviceId) -> bool {
+        self.eligible.contains(&device)
     }
 
     /// Returns whether the pool's replicas are known to be balanced for this shape.
-    pub(super) fn is_even(&self, pool: PoolId, shape: &Shape) -> bool {
-        self.level.get(&pool) == Some(shape)
+    pub(super) fn is_balanced(&self, pool: PoolId, shape: &PoolShape) -> bool {
+        self.replicas_balanced.get(&pool) == Some(shape)
     }
 
-    pub(crate) fn found_even(&mut self, pool: PoolId, shape: Shape) {
-        self.level.insert(pool, shape);
+    pub(crate) fn mark_balanced(&mut self, pool: PoolId, shape: PoolShape) {
+        self.replicas_balanced.insert(pool, shape);
     }
 
     /// Refreshes device eligibility and reachability. A change to either invalidates the cached primary balance.
-    pub(crate) fn look(&mut self, state: &State, now: LogTime) {
-        let able = self.settled(state, now);
-        if able != self.able {
-            self.even.clear();
-            self.able = able;
+    pub(crate) fn refresh(&mut self, state: &State, now: LogTime) {
+        let eligible = self.stable_devices(state, now);
+        if eligible != self.eligible {
+            self.primaries_balanced.clear();
+            self.eligible = eligible;
         }
-        if self.reach.look(state, now) {
-            self.even.clear();
+        if self.reachability.refresh(state, now) {
+            self.primaries_balanced.clear();
         }
     }
 
     /// Returns the primary moves to propose now.
     pub(crate) fn commands(&mut self, state: &State, now: LogTime) -> Vec<Body> {
-        self.look(state, now);
+        self.refresh(state, now);
         if state.is_recovering() || state.eviction_hold().is_some_and(|hold| hold.is_recent(now)) {
             return Vec::new();
         }
         let mut commands = Vec::new();
         // L4: moving a primary voids a barrier attempt, so wait for a pause between attempts.
-        for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.is_cutting(pool.id)) {
+        for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.has_running_barrier(pool.id))
+        {
             let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
-            if self.even.get(&pool.id) == Some(&changed) {
+            if self.primaries_balanced.get(&pool.id) == Some(&changed) {
                 continue;
             }
-            let missed = self.reach.missed(state, pool.id);
-            let (moves, into_reach) = match into_reach(state, pool, &missed) {
-                moves if moves.is_empty() => (moves_to_even(state, pool, &self.able, &missed), false),
+            let missed = self.reachability.unreachable_counts(state, pool.id);
+            let (moves, into_reach) = match reachability_moves(state, pool, &missed) {
+                moves if moves.is_empty() => (balancing_moves(state, pool, &self.eligible, &missed), false),
                 moves => (moves, true),
             };
             if moves.is_empty() {
-                self.even.insert(pool.id, changed);
+                self.primaries_balanced.insert(pool.id, changed);
                 continue;
             }
             commands.push(Body::MoveLeads(proto::MoveLeads { pool_id: pool.id.get(), moves, into_reach }));
@@ -109,10 +110,15 @@ impl Looks {
     }
 }
 
-fn moves_to_even(state: &State, pool: &Pool, able: &BTreeSet<DeviceId>, missed: &Missed) -> Vec<proto::LeadMove> {
+fn balancing_moves(
+    state: &State,
+    pool: &Pool,
+    eligible: &BTreeSet<DeviceId>,
+    missed: &UnreachableCounts,
+) -> Vec<proto::LeadMove> {
     let missing = |device: &DeviceId| missed.get(device).copied().unwrap_or_default();
-    plan(state, pool, placement::even_leads, |pg| {
-        let mut copies = may_lead(state, pg, able);
+    plan(state, pool, placement::balance_primaries, |pg| {
+        let mut copies = primary_candidates(state, pg, eligible);
         // Never move a primary, just for balance, to a device that fewer clients can reach.
         let most = copies.first().map_or_else(Default::default, missing);
         copies.retain(|device| missing(device) <= most);
@@ -122,11 +128,11 @@ fn moves_to_even(state: &State, pool: &Pool, able: &BTreeSet<DeviceId>, missed: 
 
 /// Plans moves of primaries to servers that clients can reach. IO is at stake, so this waits neither for resyncs nor
 /// for device uptime.
-fn into_reach(state: &State, pool: &Pool, missed: &Missed) -> Vec<proto::LeadMove> {
+fn reachability_moves(state: &State, pool: &Pool, missed: &UnreachableCounts) -> Vec<proto::LeadMove> {
     if missed.is_empty() {
         return Vec::new();
     }
-    let in_reach = |groups: &[Copies], most| placement::leads_in_reach(groups, missed, most);
+    let in_reach = |groups: &[ReplicaSet], most| placement::reachable_primaries(groups, missed, most);
     plan(state, pool, in_reach, |pg| {
         let serves = |member: &&Member| {
             state.is_alive(member) && !state.is_in_maintenance(member.sds) && !state.is_draining(member.device)
@@ -141,12 +147,12 @@ fn into_reach(state: &State, pool: &Pool, missed: &Missed) -> Vec<proto::LeadMov
 fn plan(
     state: &State,
     pool: &Pool,
-    plan: impl Fn(&[Copies], usize) -> Vec<(usize, DeviceId)>,
-    copies: impl Fn(&Pg) -> Copies,
+    plan: impl Fn(&[ReplicaSet], usize) -> Vec<(usize, DeviceId)>,
+    copies: impl Fn(&Pg) -> ReplicaSet,
 ) -> Vec<proto::LeadMove> {
     let pgs: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| pg.config.primary.is_some()).collect();
-    let groups: Vec<Copies> = pgs.iter().map(|pg| copies(pg)).collect();
-    let most = AT_ONCE.max(pgs.len() / PART_AT_ONCE);
+    let groups: Vec<ReplicaSet> = pgs.iter().map(|pg| copies(pg)).collect();
+    let most = MAX_MOVES_PER_POLL.max(pgs.len() / MOVE_FRACTION_DIVISOR);
     let step = |(at, to): (usize, DeviceId)| proto::LeadMove {
         index: pgs[at].id.index.get(),
         expected_epoch: pgs[at].config.epoch.get(),
@@ -157,16 +163,17 @@ fn plan(
 
 /// Returns a PG's primary, followed by the candidates to replace it. There are none during a resync, which a move would
 /// restart.
-fn may_lead(state: &State, pg: &Pg, able: &BTreeSet<DeviceId>) -> Copies {
+fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> ReplicaSet {
     let primary = pg.config.primary;
     let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
-    let takes =
-        |device: &DeviceId| able.contains(device) && !state.is_draining(*device) && state.joiners(pg).next().is_none();
+    let takes = |device: &DeviceId| {
+        eligible.contains(device) && !state.is_draining(*device) && state.joiners(pg).next().is_none()
+    };
     primary.into_iter().chain(others.map(|member| member.device).filter(takes)).collect()
 }
 
 /// Returns the primary moves to propose now.
-pub(super) fn commands(group: &RaftGroup, looks: &mut Looks) -> Vec<Body> {
+pub(super) fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
     let now = group.log_time();
-    group.read_stale(|state| looks.commands(state, now)).1
+    group.read_stale(|state| balancer.commands(state, now)).1
 }

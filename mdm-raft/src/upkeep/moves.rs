@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgIndex, PoolId, Revision};
 
-use super::{homes, leads::Looks};
+use super::{homes, leads::BalancerState};
 use crate::{
     command::{Body, proto},
-    placement::{self, Candidate, Copies, FaultDomain, Orphan},
+    placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
     raft::RaftGroup,
     state::{
         State,
@@ -23,37 +23,37 @@ use crate::{
 };
 
 /// The inputs that decide whether a pool is balanced: the revision of its last PG change, and each device's weight.
-pub(super) type Shape = (Revision, Vec<(DeviceId, u64)>);
+pub(super) type PoolShape = (Revision, Vec<(DeviceId, u64)>);
 
 /// The planning inputs of a pool whose replicas may have to move.
 #[derive(Debug)]
-pub(crate) struct Moving {
+pub(crate) struct MoveInputs {
     pool: PoolId,
     copies: usize,
     /// Index, epoch and primary of each PG, in the order of `groups`.
     pgs: Vec<(PgIndex, Epoch, Option<DeviceId>)>,
     /// Each PG's devices once the moves in flight have finished.
-    groups: Vec<Copies>,
+    replica_sets: Vec<ReplicaSet>,
     /// Whether each PG may start a move now.
-    free: Vec<bool>,
+    can_move: Vec<bool>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
     /// Devices that recently ran out of space and get no new replicas.
-    without_room: BTreeSet<DeviceId>,
+    out_of_space: BTreeSet<DeviceId>,
     /// Replicas on draining devices.
-    orphans: Vec<Orphan>,
+    draining: Vec<DisplacedReplica>,
     /// Set if the pool should be rebalanced once there is nothing to drain.
-    balance: Option<Shape>,
+    balance: Option<PoolShape>,
     /// The number of moves that the open rebalance job has yet to start.
     planned: Option<u32>,
-    /// The number of resyncs in which each device is the source or the target; `most` is the limit.
+    /// The number of resyncs in which each device is the source or the target; `max_resyncs` is the limit.
     busy: BTreeMap<DeviceId, u32>,
-    most: u32,
+    max_resyncs: u32,
 }
 
-impl Moving {
+impl MoveInputs {
     /// Collects the pools that may need moves.
-    pub(crate) fn all(state: &State, looks: &Looks, now: LogTime) -> Vec<Self> {
+    pub(crate) fn all(state: &State, balancer: &BalancerState, now: LogTime) -> Vec<Self> {
         let used = state.all_pools().filter(|pool| pool.used && state.pgs_of(pool.id).next().is_some());
         // Group the devices once for all pools, because this runs every second.
         let mut devices: BTreeMap<PoolId, Vec<&Device>> = BTreeMap::new();
@@ -62,61 +62,75 @@ impl Moving {
                 devices.entry(pool).or_default().push(device);
             }
         }
-        let of = |pool: &Pool| Self::of(state, looks, pool, devices.get(&pool.id).map_or(&[], Vec::as_slice), now);
+        let of =
+            |pool: &Pool| Self::for_pool(state, balancer, pool, devices.get(&pool.id).map_or(&[], Vec::as_slice), now);
         used.filter_map(of).collect()
     }
 
-    fn of(state: &State, looks: &Looks, pool: &Pool, devices: &[&Device], now: LogTime) -> Option<Self> {
+    fn for_pool(
+        state: &State,
+        balancer: &BalancerState,
+        pool: &Pool,
+        devices: &[&Device],
+        now: LogTime,
+    ) -> Option<Self> {
         let id = pool.id;
         if pool.rebuild.paused {
             return None;
         }
         let drains = state.draining_in(id).next().is_some();
-        let balance = Self::balance(state, looks, pool, devices, now);
+        let balance = Self::balance(state, balancer, pool, devices, now);
         if !drains && balance.is_none() {
             return None;
         }
-        let places = state.places_of(id, now);
-        if places.hold().is_some() {
+        let places = state.replica_targets(id, now);
+        if places.suspension().is_some() {
             return None;
         }
-        let mut orphans = Vec::new();
+        let mut draining = Vec::new();
         for device in state.draining_in(id) {
             for (group, pg) in state.pgs_of(id).enumerate().filter(|(_, pg)| pg.replicas.contains(&device.id)) {
-                if pg.leaving.is_none() && state.stuck(pg, device, &places).is_none() {
-                    orphans.push(Orphan { group, from: device.id });
+                if pg.leaving.is_none() && state.drain_blocker(pg, device, &places).is_none() {
+                    draining.push(DisplacedReplica { pg: group, from: device.id });
                 }
             }
         }
-        orphans.sort();
+        draining.sort();
         Some(Self {
             pool: id,
             copies: pool.copies as usize,
             pgs: state.pgs_of(id).map(|pg| (pg.id.index, pg.config.epoch, pg.config.primary)).collect(),
-            groups: state.pgs_of(id).map(|pg| pg.places().collect()).collect(),
-            free: state.pgs_of(id).map(|pg| pg.leaving.is_none() && pg.is_whole()).collect(),
+            replica_sets: state.pgs_of(id).map(|pg| pg.final_replicas().collect()).collect(),
+            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && pg.is_fully_redundant()).collect(),
             domains: devices.iter().filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
             candidates: places.candidates,
-            without_room: places.without_room,
-            orphans,
+            out_of_space: places.out_of_space,
+            draining,
             balance,
             planned: state.open_job(id, JobKind::Rebalance).map(|job| job.planned),
-            busy: busy(state, id),
-            most: u32::try_from(state.settings().get(Setting::MovesPerDevice)).unwrap_or(u32::MAX),
+            busy: resync_counts(state, id),
+            max_resyncs: u32::try_from(state.settings().get(Setting::MovesPerDevice)).unwrap_or(u32::MAX),
         })
     }
 
     /// Returns the pool's shape if the pool may be rebalanced now and is not known to be balanced.
-    fn balance(state: &State, looks: &Looks, pool: &Pool, devices: &[&Device], now: LogTime) -> Option<Shape> {
+    fn balance(
+        state: &State,
+        balancer: &BalancerState,
+        pool: &Pool,
+        devices: &[&Device],
+        now: LogTime,
+    ) -> Option<PoolShape> {
         let wanted = state.open_job(pool.id, JobKind::Rebalance).is_some();
-        if !wanted && (pool.left_alone || state.settings().get(Setting::RebalanceAuto) == 0) {
+        if !wanted && (pool.rebalance_cancelled || state.settings().get(Setting::RebalanceAuto) == 0) {
             return None;
         }
         // Matches `State::candidates` when no server is in maintenance.
         let stay = || devices.iter().filter(|device| device.draining.is_none());
         // A drain takes priority, even while it is blocked, for example by maintenance.
         let leaves = |device: &&&Device| {
-            device.draining.is_some() && state.pgs_of(pool.id).any(|pg| pg.places().any(|place| place == device.id))
+            device.draining.is_some()
+                && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|place| place == device.id))
         };
         if stay().any(|device| state.is_in_maintenance(device.sds))
             || state.missing_in(pool.id).is_some()
@@ -129,36 +143,36 @@ impl Moving {
             stay()
                 .filter(|device| device.alive)
                 // A full device has weight 0, so the shape changes when it has space again.
-                .map(|d| (d.id, if d.without_room(now).is_some() { 0 } else { d.capacity.get() }))
+                .map(|d| (d.id, if d.out_of_space_until(now).is_some() { 0 } else { d.capacity.get() }))
                 .collect(),
         );
-        if !wanted && looks.is_even(pool.id, &shape) {
+        if !wanted && balancer.is_balanced(pool.id, &shape) {
             return None;
         }
         let calm = state.pgs_of(pool.id).all(|pg| pg.config.primary.is_some())
-            && shape.1.iter().all(|(device, _)| looks.has_settled(*device));
+            && shape.1.iter().all(|(device, _)| balancer.is_stable(*device));
         calm.then_some(shape)
     }
 
     /// Returns the next command, or `None` if nothing can move now, and whether the pool is balanced.
     pub(crate) fn command(&self) -> (Option<Body>, bool) {
-        if !self.orphans.is_empty() {
-            let Self { pool, copies, groups, candidates, without_room, domains, orphans, .. } = self;
-            let has_room = |candidate: &&Candidate| !without_room.contains(&candidate.device);
+        if !self.draining.is_empty() {
+            let Self { pool, copies, replica_sets, candidates, out_of_space, domains, draining, .. } = self;
+            let has_room = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
             let candidates: Vec<Candidate> = candidates.iter().filter(has_room).copied().collect();
-            let moves = placement::rehome(*pool, groups, *copies, &candidates, domains, orphans);
-            let moves = self.some_of(moves);
+            let moves = placement::choose_targets(*pool, replica_sets, *copies, &candidates, domains, draining);
+            let moves = self.within_resync_limits(moves);
             return (self.message(proto::MoveKind::Drain, &moves, 0), false);
         }
         if self.balance.is_none() {
             return (None, false);
         }
-        let plan = placement::plan(&self.groups, self.copies, &self.candidates);
+        let plan = placement::plan(&self.replica_sets, self.copies, &self.candidates);
         // Full devices stay in the plan so that they keep their replicas; only moves to them are dropped.
         let mut all = plan.map(|plan| plan.moves).unwrap_or_default();
-        all.retain(|step| !self.without_room.contains(&step.to));
+        all.retain(|step| !self.out_of_space.contains(&step.to));
         let (total, even) = (all.len(), all.is_empty());
-        let moves = self.some_of(all);
+        let moves = self.within_resync_limits(all);
         let left = u32::try_from(total - moves.len()).unwrap_or(u32::MAX);
         // An empty command tells the open job that no moves remain.
         let over = even && self.planned.is_some_and(|planned| planned > 0);
@@ -169,18 +183,18 @@ impl Moving {
     }
 
     /// Selects the moves that can start now without exceeding any device's limit of concurrent resyncs.
-    fn some_of(&self, moves: Vec<placement::Move>) -> Vec<placement::Move> {
+    fn within_resync_limits(&self, moves: Vec<placement::Move>) -> Vec<placement::Move> {
         let mut busy = self.busy.clone();
         let mut begun = Vec::new();
         let mut groups = BTreeSet::new();
         for step in moves {
-            let Some(primary) = self.pgs[step.group].2 else { continue };
-            let free = |device| busy.get(&device).copied().unwrap_or(0) < self.most;
+            let Some(primary) = self.pgs[step.pg].2 else { continue };
+            let free = |device| busy.get(&device).copied().unwrap_or(0) < self.max_resyncs;
             if begun.len() < MAX_MOVES
-                && self.free[step.group]
+                && self.can_move[step.pg]
                 && free(primary)
                 && free(step.to)
-                && groups.insert(step.group)
+                && groups.insert(step.pg)
             {
                 *busy.entry(primary).or_default() += 1;
                 *busy.entry(step.to).or_default() += 1;
@@ -197,7 +211,7 @@ impl Moving {
 }
 
 /// Counts the resyncs, of any cause, in which each device is the source or the target.
-fn busy(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
+fn resync_counts(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
     let mut busy = BTreeMap::new();
     let mut fills = |pg: &Pg| {
         for device in state.joiners(pg) {
@@ -211,9 +225,9 @@ fn busy(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
 }
 
 /// Returns the drain and rebalance commands to propose now. Planning runs on a blocking thread.
-pub(super) async fn commands(group: &RaftGroup, looks: &mut Looks) -> Vec<Body> {
+pub(super) async fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
     let now = group.log_time();
-    let moving = group.read_stale(|state| Moving::all(state, looks, now)).1;
+    let moving = group.read_stale(|state| MoveInputs::all(state, balancer, now)).1;
     if moving.is_empty() {
         return Vec::new();
     }
@@ -227,7 +241,7 @@ pub(super) async fn commands(group: &RaftGroup, looks: &mut Looks) -> Vec<Body> 
     let mut bodies = Vec::new();
     for ((body, even), pool, shape) in planned {
         if let Some(shape) = shape.filter(|_| even) {
-            looks.found_even(pool, shape);
+            balancer.mark_balanced(pool, shape);
         }
         bodies.extend(body);
     }

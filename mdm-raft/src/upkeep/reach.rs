@@ -10,36 +10,36 @@ use pflex_proto::ids::{LogTime, PoolId, SdcId, SdsId};
 use crate::{
     command::{Body, proto},
     liveness::Reports,
-    placement::{Miss, Missed},
+    placement::{UnreachableCount, UnreachableCounts},
     raft::RaftGroup,
     state::{
         State,
         limits::MAX_BATCH,
-        model::{Component, Kind, Setting, Status, Unreached},
+        model::{Component, Kind, Setting, Status, UnreachableServer},
     },
 };
 
 /// A client-server pair's outage history is dropped after this long without an outage.
-const FORGOTTEN_MS: u64 = 3_600_000;
+const HISTORY_TTL_MS: u64 = 3_600_000;
 /// The longest penalty after a server becomes reachable again.
-const LONGEST_MS: u64 = 300_000;
+const MAX_PENALTY_MS: u64 = 300_000;
 
 /// Returns a command for the clients whose reported reachability differs from the logged one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
-    let heard = reports.unreached();
+    let heard = reports.unreachable_servers();
     let clients: Vec<_> = group.read_stale(|state| changes(state, heard)).1.into_iter().take(MAX_BATCH).collect();
     (!clients.is_empty()).then_some(Body::JudgeReach(proto::JudgeReach { clients }))
 }
 
 /// Compares reports with the logged state. A client without a report in this term is unchanged; a down client's list is
 /// cleared.
-fn changes(state: &State, mut heard: BTreeMap<SdcId, Vec<Unreached>>) -> Vec<proto::ClientReach> {
+fn changes(state: &State, mut heard: BTreeMap<SdcId, Vec<UnreachableServer>>) -> Vec<proto::ClientReach> {
     let health = |id: SdcId| state.health_of(Component { kind: Kind::Sdc, id: id.get() });
     let silent = state.all_sdcs().map(|sdc| sdc.id);
     let silent = silent.filter(|id| health(*id).is_some_and(|health| health.status == Status::Down));
     heard.extend(silent.map(|id| (id, Vec::new())));
-    let known = |id| health(id).map_or_else(Vec::new, |health| health.unreached.clone());
-    let differs = |(id, mut now): (SdcId, Vec<Unreached>)| {
+    let known = |id| health(id).map_or_else(Vec::new, |health| health.unreachable.clone());
+    let differs = |(id, mut now): (SdcId, Vec<UnreachableServer>)| {
         let logged = known(id);
         now.retain(|unreached| state.sds(unreached.sds).is_some());
         for unreached in &mut now {
@@ -54,8 +54,8 @@ fn changes(state: &State, mut heard: BTreeMap<SdcId, Vec<Unreached>>) -> Vec<pro
     heard.into_iter().filter_map(differs).collect()
 }
 
-fn message(id: SdcId, unreached: &[Unreached]) -> proto::ClientReach {
-    let one = |unreached: &Unreached| proto::UnreachedSds {
+fn message(id: SdcId, unreached: &[UnreachableServer]) -> proto::ClientReach {
+    let one = |unreached: &UnreachableServer| proto::UnreachedSds {
         sds_id: unreached.sds.get(),
         since_log_ms: unreached.since.get(),
         why: unreached.why.clone(),
@@ -66,63 +66,65 @@ fn message(id: SdcId, unreached: &[Unreached]) -> proto::ClientReach {
 
 /// The outage history of one client-server pair: how many outages, the last time seen, and whether one is ongoing.
 #[derive(Clone, Copy, Debug)]
-struct Lapse {
-    times: u32,
+struct OutageHistory {
+    count: u32,
     last: LogTime,
-    present: bool,
+    is_ongoing: bool,
 }
 
 /// The reachability history that a leader keeps between polls.
 #[derive(Debug, Default)]
-pub(super) struct Reach {
-    lapses: BTreeMap<(SdcId, SdsId), Lapse>,
-    missed: Pairs,
+pub(super) struct Reachability {
+    outages: BTreeMap<(SdcId, SdsId), OutageHistory>,
+    unreachable_pairs: UnreachablePairs,
 }
 
 /// The client-server pairs that are unreachable now, and those that were recently.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Pairs {
+struct UnreachablePairs {
     now: BTreeSet<(SdcId, SdsId)>,
-    lately: BTreeSet<(SdcId, SdsId)>,
+    recently: BTreeSet<(SdcId, SdsId)>,
 }
 
-impl Reach {
+impl Reachability {
     /// Updates the history from the state. Returns whether the set of affected pairs changed.
-    pub(super) fn look(&mut self, state: &State, now: LogTime) -> bool {
-        let present: BTreeSet<_> = state.unreached().map(|(sdc, unreached)| (sdc.id, unreached.sds)).collect();
+    pub(super) fn refresh(&mut self, state: &State, now: LogTime) -> bool {
+        let present: BTreeSet<_> =
+            state.unreachable_servers().map(|(sdc, unreached)| (sdc.id, unreached.sds)).collect();
         for pair in &present {
-            let lapse = self.lapses.entry(*pair).or_insert(Lapse { times: 0, last: now, present: false });
-            lapse.times += u32::from(!lapse.present);
-            (lapse.last, lapse.present) = (now, true);
+            let history = self.outages.entry(*pair).or_insert(OutageHistory { count: 0, last: now, is_ongoing: false });
+            history.count += u32::from(!history.is_ongoing);
+            (history.last, history.is_ongoing) = (now, true);
         }
         let first = state.settings().get(Setting::LeadReturn);
-        let mut lately = BTreeSet::new();
-        self.lapses.retain(|pair, lapse| {
-            lapse.present = present.contains(pair);
-            let since = now.get().saturating_sub(lapse.last.get());
-            let wait = first.saturating_mul(1 << lapse.times.min(16)).min(LONGEST_MS.max(first));
-            if !lapse.present && since < wait {
-                lately.insert(*pair);
+        let mut recently = BTreeSet::new();
+        self.outages.retain(|pair, history| {
+            history.is_ongoing = present.contains(pair);
+            let since = now.get().saturating_sub(history.last.get());
+            let wait = first.saturating_mul(1 << history.count.min(16)).min(MAX_PENALTY_MS.max(first));
+            if !history.is_ongoing && since < wait {
+                recently.insert(*pair);
             }
-            since < FORGOTTEN_MS
+            since < HISTORY_TTL_MS
         });
-        let missed = Pairs { now: present, lately };
-        let is_news = missed != self.missed;
-        self.missed = missed;
+        let missed = UnreachablePairs { now: present, recently };
+        let is_news = missed != self.unreachable_pairs;
+        self.unreachable_pairs = missed;
         is_news
     }
 
     /// Counts, for each device of the pool, the pool's clients that cannot reach it now or could not recently.
-    pub(super) fn missed(&self, state: &State, pool: PoolId) -> Missed {
-        let Pairs { now, lately } = &self.missed;
-        if now.is_empty() && lately.is_empty() {
-            return Missed::new();
+    pub(super) fn unreachable_counts(&self, state: &State, pool: PoolId) -> UnreachableCounts {
+        let UnreachablePairs { now, recently } = &self.unreachable_pairs;
+        if now.is_empty() && recently.is_empty() {
+            return UnreachableCounts::new();
         }
-        let (now, lately) = (state.out_of_reach(pool, now), state.out_of_reach(pool, lately));
+        let (now, recently) = (state.unreachable_counts(pool, now), state.unreachable_counts(pool, recently));
         let of = |count: &BTreeMap<SdsId, usize>, sds| count.get(&sds).copied().unwrap_or(0);
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
-        let miss =
-            devices.map(|device| (device.id, Miss { now: of(&now, device.sds), lately: of(&lately, device.sds) }));
-        miss.filter(|(_, miss)| *miss != Miss::default()).collect()
+        let miss = devices.map(|device| {
+            (device.id, UnreachableCount { now: of(&now, device.sds), recently: of(&recently, device.sds) })
+        });
+        miss.filter(|(_, miss)| *miss != UnreachableCount::default()).collect()
     }
 }

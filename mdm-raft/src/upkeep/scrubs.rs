@@ -7,7 +7,7 @@ use pflex_proto::ids::{DeviceId, LogTime};
 
 use crate::{
     command::{Body, proto},
-    liveness::HeardScrub,
+    liveness::ReportedScrub,
     state::{
         State,
         model::{DeviceFaults, Pool, Setting},
@@ -15,23 +15,23 @@ use crate::{
 };
 
 /// The minimum interval between log entries about one device's faults. The counters are cumulative.
-const NOTE_EVERY_MS: u64 = 60_000;
+const FAULT_LOG_INTERVAL_MS: u64 = 60_000;
 
 /// Returns the scrub and disk fault commands to propose now.
 pub(crate) fn commands(
     state: &State,
     now: LogTime,
-    disks: &BTreeMap<DeviceId, (DeviceFaults, HeardScrub)>,
+    disks: &BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>,
 ) -> Vec<Body> {
-    let notes = disks.iter().filter_map(|(id, (faults, _))| note(state, now, *id, faults));
-    let scrubs = state.all_pools().filter_map(|pool| scrub(state, now, pool, disks));
+    let notes = disks.iter().filter_map(|(id, (faults, _))| fault_command(state, now, *id, faults));
+    let scrubs = state.all_pools().filter_map(|pool| scrub_command(state, now, pool, disks));
     notes.chain(scrubs).collect()
 }
 
-fn note(state: &State, now: LogTime, id: DeviceId, faults: &DeviceFaults) -> Option<Body> {
+fn fault_command(state: &State, now: LogTime, id: DeviceId, faults: &DeviceFaults) -> Option<Body> {
     let device = state.device(id).filter(|device| device.incarnation == faults.incarnation)?;
     let known = device.faults.as_ref();
-    let due = known.is_none_or(|known| now.get().saturating_sub(known.noted.get()) >= NOTE_EVERY_MS);
+    let due = known.is_none_or(|known| now.get().saturating_sub(known.recorded_at.get()) >= FAULT_LOG_INTERVAL_MS);
     (due && faults.since(known).any()).then(|| {
         Body::NoteDevice(proto::NoteDevice {
             device_id: id.get(),
@@ -45,13 +45,13 @@ fn note(state: &State, now: LogTime, id: DeviceId, faults: &DeviceFaults) -> Opt
 }
 
 /// Returns a command to start a scrub that is due, or to end one that every live device has finished.
-fn scrub(
+fn scrub_command(
     state: &State,
     now: LogTime,
     pool: &Pool,
-    disks: &BTreeMap<DeviceId, (DeviceFaults, HeardScrub)>,
+    disks: &BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>,
 ) -> Option<Body> {
-    let Some(running) = pool.scrub.filter(|scrub| scrub.runs()) else {
+    let Some(running) = pool.scrub.filter(|scrub| scrub.is_running()) else {
         let interval_ms = state.settings().get(Setting::ScrubInterval) * 1_000;
         let last = pool.scrub.map_or(0, |scrub| scrub.started.at.get());
         let due = pool.used && interval_ms > 0 && now.get().saturating_sub(last) >= interval_ms;

@@ -17,18 +17,18 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::time::MissedTickBehavior;
 
 use super::{
-    chapter::Chapter,
+    chapter::MarkRenewal,
     filling, health, homes,
-    judgement::{describe_verdicts, judgements, tell_results},
+    judgement::{describe_verdicts, log_results, verdict_commands},
     leads, maintenance, moves, reach, scrubs,
 };
 use crate::{
     command::{Body, Command, proto},
     liveness::{
         Liveness, Reports,
-        brake::TooMany,
-        slow::{Placed, Slowness},
-        tracker::{Known, Thresholds},
+        brake::MassFailure,
+        slow::{RecordedDisk, SlowDiskDetector},
+        tracker::{RegisteredSds, Thresholds},
     },
     raft::RaftGroup,
     state::{State, model::Device},
@@ -41,16 +41,16 @@ const REPORT_TICKS: u32 = 20;
 /// The length, in ticks, of the window over which disk latencies are compared.
 const DISK_TICKS: u32 = 200;
 /// The connect timeout of a probe; ample on a LAN.
-const PROBE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the reconciler whenever this MDM is the leader, until `shutdown`.
 pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, reports: Reports, shutdown: Shutdown) {
     let work = async {
         let mut leader = group.leader();
-        while let Ok(term) = leader.wait_for(|view| view.leading).await.map(|view| view.term) {
+        while let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) {
             liveness.reset();
             reports.reset();
-            let worker = Worker {
+            let worker = Reconciler {
                 cluster,
                 group: group.clone(),
                 liveness: liveness.clone(),
@@ -59,9 +59,9 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
                 held: AtomicBool::new(false),
             };
             tokio::select! {
-                () = worker.lead() => {}
-                () = worker.find_homes() => {}
-                _ = leader.wait_for(|view| !view.leading || view.term != term) => {}
+                () = worker.run_as_leader() => {}
+                () = worker.plan_placement() => {}
+                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
             }
         }
     };
@@ -71,7 +71,7 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
     }
 }
 
-struct Worker {
+struct Reconciler {
     cluster: ClusterId,
     group: RaftGroup,
     liveness: Liveness,
@@ -82,37 +82,37 @@ struct Worker {
     held: AtomicBool,
 }
 
-impl Worker {
-    async fn lead(&self) {
+impl Reconciler {
+    async fn run_as_leader(&self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // A leader must not treat its own eviction hold as a predecessor's, which would lift the guard.
         let (began, mut held_here) = (self.group.log_time(), false);
-        let mut leadership = Chapter::new();
-        let mut slowness = Slowness::default();
+        let mut leadership = MarkRenewal::new();
+        let mut slowness = SlowDiskDetector::default();
         for tick in 0_u32.. {
             ticks.tick().await;
             if self.group.read_stale(|state| state.cluster().is_none()).1 {
                 self.bootstrap().await;
                 continue;
             }
-            self.propose_all(leadership.begins(&self.group).into_iter().collect()).await;
+            self.propose_all(leadership.command_if_due(&self.group).into_iter().collect()).await;
             self.probe();
             let now = self.group.log_time();
             let (_, (known, settings, hold)) =
                 self.group.read_stale(|state| (registered_sds(state, now), state.settings(), state.eviction_hold()));
-            let second_look = !held_here && hold.is_some_and(|hold| hold.led_to(began, now));
-            let findings = self.liveness.findings(&known, &Thresholds::of(&settings), second_look);
+            let is_confirming = !held_here && hold.is_some_and(|hold| hold.caused_leadership(began, now));
+            let findings = self.liveness.scan(&known, &Thresholds::from_settings(&settings), is_confirming);
             self.held.store(findings.held.is_some(), Ordering::Relaxed);
-            self.propose_all(judgements(findings.verdicts)).await;
-            if let Some(held) = findings.held.filter(|_| findings.doubts) {
+            self.propose_all(verdict_commands(findings.verdicts)).await;
+            if let Some(held) = findings.held.filter(|_| findings.should_transfer) {
                 held_here = true;
-                self.doubt(&held).await;
+                self.handle_mass_failure(&held).await;
             }
             if tick % REPORT_TICKS == 0 {
                 let health = [
                     health::transitions(&self.group, &self.reports),
-                    health::clocks(&self.group, &self.reports),
+                    health::clock_skew_command(&self.group, &self.reports),
                     reach::transitions(&self.group, &self.reports),
                     filling::transitions(&self.group, &self.liveness.device_facts()),
                     health::sample(&self.group, &self.reports, &self.liveness),
@@ -124,7 +124,7 @@ impl Worker {
                 self.propose_all(scrubs).await;
             }
             if tick % DISK_TICKS == 0 {
-                let findings = slowness.look(&self.liveness.disks(), &self.placed());
+                let findings = slowness.close_window(&self.liveness.disks(), &self.recorded_disks());
                 let judge = |(device, why): (DeviceId, Option<String>)| {
                     let why = why.unwrap_or_default();
                     Body::JudgeDisk(proto::JudgeDisk { device_id: device.get(), why })
@@ -134,19 +134,19 @@ impl Worker {
         }
     }
 
-    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `lead`, so that
+    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`, so that
     /// planning never delays failure detection.
-    async fn find_homes(&self) {
-        let mut looks = tokio::time::interval(homes::LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut looked = leads::Looks::default();
+    async fn plan_placement(&self) {
+        let mut polls = tokio::time::interval(homes::POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut looked = leads::BalancerState::default();
         loop {
-            looks.tick().await;
+            polls.tick().await;
             // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
             // partitioned.
             if !self.held.load(Ordering::Relaxed) {
                 self.propose_all(homes::commands(&self.group).await).await;
-                self.propose_all(homes::without_room(&self.group, self.liveness.no_room()).await).await;
+                self.propose_all(homes::out_of_space_commands(&self.group, self.liveness.no_space()).await).await;
                 self.propose_all(leads::commands(&self.group, &mut looked)).await;
                 self.propose_all(moves::commands(&self.group, &mut looked).await).await;
                 self.propose_all(self.group.read_stale(maintenance::commands).1).await;
@@ -155,22 +155,23 @@ impl Worker {
     }
 
     /// Returns the pool and the slow flag of each live device.
-    fn placed(&self) -> BTreeMap<DeviceId, Placed> {
+    fn recorded_disks(&self) -> BTreeMap<DeviceId, RecordedDisk> {
         let (_, placed) = self.group.read_stale(|state| {
             let in_service = state.all_devices().filter(|device| device.alive);
-            let placed = in_service
-                .filter_map(|device| Some((device.id, Placed { pool: device.pool?, slow: device.slow.is_some() })));
+            let placed = in_service.filter_map(|device| {
+                Some((device.id, RecordedDisk { pool: device.pool?, slow: device.slow.is_some() }))
+            });
             placed.collect()
         });
         placed
     }
 
     /// Records that implausibly many SDSs are silent, and transfers leadership to an MDM that may still reach them.
-    async fn doubt(&self, held: &TooMany) {
+    async fn handle_mass_failure(&self, held: &MassFailure) {
         let why = format!(
             "{} of {} servers stopped sending heartbeats at once; another MDM leader checks before they are \
                  declared down (mass-failure guard)",
-            held.silent, held.of
+            held.silent, held.total
         );
         let node_id = self.group.identity().node.get();
         self.propose_all(vec![Body::HoldEvictions(proto::HoldEvictions { node_id, why })]).await;
@@ -194,7 +195,7 @@ impl Worker {
         let now = self.group.log_time();
         let step = self.group.read_stale(|state| {
             if let Some(key) = state.next_key() {
-                let all_have_it = self.liveness.without_key(state, key).is_empty();
+                let all_have_it = self.liveness.servers_without_key(state, key).is_empty();
                 return all_have_it.then(|| Body::SignWithSecret(proto::SignWithSecret { key_id: key.get() }));
             }
             let (old, until) = state.retiring_key()?;
@@ -206,18 +207,18 @@ impl Worker {
     /// Proposes the commands concurrently, so that they share one log sync.
     async fn propose_all(&self, bodies: Vec<Body>) {
         let proposals = bodies.into_iter().map(|body| async {
-            let said = describe(&body);
+            let description = describe(&body);
             let quiet = matches!(body, Body::RecordSample(_) | Body::BeginLeadership(_));
             let judged = describe_verdicts(&body);
             match self.group.propose(Command::internal(wall_ms(), body)).await {
                 Ok(outcome) => match outcome.error() {
-                    None if !judged.is_empty() => tell_results(&judged, &outcome),
-                    None if quiet => tracing::debug!("{said}"),
-                    None => tracing::info!("{said}"),
+                    None if !judged.is_empty() => log_results(&judged, &outcome),
+                    None if quiet => tracing::debug!("{description}"),
+                    None => tracing::info!("{description}"),
                     // The state changed, for example because a newer process registered. The next tick decides again.
-                    Some(error) => tracing::info!("{said}: not applied: {error}"),
+                    Some(error) => tracing::info!("{description}: not applied: {error}"),
                 },
-                Err(error) => tracing::warn!("{said}: {error}"),
+                Err(error) => tracing::warn!("{description}: {error}"),
             }
         });
         futures::future::join_all(proposals).await;
@@ -240,8 +241,8 @@ impl Worker {
             }
             let (liveness, probing) = (self.liveness.clone(), Arc::clone(&self.probing));
             tokio::spawn(async move {
-                if refuses(&address).await {
-                    liveness.refused(sds, process);
+                if is_connection_refused(&address).await {
+                    liveness.record_connection_refused(sds, process);
                 }
                 lock(&probing).remove(&sds);
             });
@@ -254,34 +255,34 @@ fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<
 }
 
 /// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (S8).
-async fn refuses(address: &str) -> bool {
+async fn is_connection_refused(address: &str) -> bool {
     let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
-    let answer = tokio::time::timeout(PROBE, endpoint.connect()).await;
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, endpoint.connect()).await;
     matches!(answer, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Lists all registered SDSs for the failure detector. Makes one pass over the devices, because it runs twenty times a
 /// second.
-fn registered_sds(state: &State, now: LogTime) -> Vec<Known> {
+fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
     let mut devices: BTreeMap<SdsId, Vec<&Device>> = BTreeMap::new();
     for device in state.all_devices() {
         devices.entry(device.sds).or_default().push(device);
     }
-    let awaited = state.awaited_memories();
+    let awaited = state.servers_with_unflushed_writes();
     let registered = state.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?.process)));
     registered
         .map(|(sds, process)| {
             let devices = devices.remove(&sds.id).unwrap_or_default();
-            Known {
+            RegisteredSds {
                 sds: sds.id,
                 process,
                 alive: sds.alive,
-                awaited: awaited.contains(&sds.id),
+                is_awaited: awaited.contains(&sds.id),
                 devices: devices.iter().map(|d| (d.id, d.incarnation, d.alive)).collect(),
-                kept_out: !sds.alive && state.sds_kept_out(sds.id, now).is_some(),
-                devices_kept_out: devices
+                is_damped: !sds.alive && state.sds_readmission_time(sds.id, now).is_some(),
+                damped_devices: devices
                     .iter()
-                    .filter(|device| !device.alive && state.device_kept_out(device.id, now).is_some())
+                    .filter(|device| !device.alive && state.device_readmission_time(device.id, now).is_some())
                     .map(|device| device.id)
                     .collect(),
             }

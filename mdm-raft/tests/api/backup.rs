@@ -4,7 +4,7 @@ use std::path::Path;
 
 use pflex_common::{
     map::{self, ClusterMap},
-    mdm::{MdmClient, MdmError, Patience},
+    mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, TlsContext},
     shutdown::Shutdown,
 };
@@ -24,12 +24,12 @@ use pflex_proto::{
 };
 
 use super::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
 pub(crate) async fn back_up(cluster: &Cluster, path: &Path) {
-    let stream = cluster.client.read(PATIENCE, |connection| async move {
+    let stream = cluster.client.read(TIMEOUT, |connection| async move {
         ClusterClient::new(connection).backup(BackupRequest::default()).await
     });
     let mut stream = stream.await.unwrap();
@@ -50,21 +50,21 @@ fn rows(path: &Path) -> Result<usize, BackupError> {
 }
 
 async fn status(client: &MdmClient) -> ClusterStatus {
-    let asked = client.read(PATIENCE, |connection| async move {
+    let asked = client.read(TIMEOUT, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest { stale: false }).await
     });
     asked.await.unwrap()
 }
 
 async fn domains(client: &MdmClient) -> Vec<(u32, String)> {
-    let asked = client.read(PATIENCE, |connection| async move {
+    let asked = client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_domains(ListRequest::default()).await
     });
     asked.await.unwrap().domains.into_iter().map(|domain| (domain.id, domain.name)).collect()
 }
 
 /// Returns the PG reports that device `n` would send, given this map.
-fn known(map: &ClusterMap, n: u32) -> Vec<GroupReport> {
+fn pg_reports(map: &ClusterMap, n: u32) -> Vec<GroupReport> {
     let mine = map.pgs.values().filter(|pg| pg.replicas.contains(&DeviceId(n)));
     mine.map(|pg| GroupReport {
         pg: Some(pg.pg.into()),
@@ -80,7 +80,7 @@ fn known(map: &ClusterMap, n: u32) -> Vec<GroupReport> {
 }
 
 async fn end_recovery(client: &MdmClient, without: &[&str]) -> Result<(), MdmError> {
-    let ended = client.write(PATIENCE, |connection, request| {
+    let ended = client.write(TIMEOUT, |connection, request| {
         let without = without.iter().map(|name| (*name).to_owned()).collect();
         let request = EndRecoveryRequest { request: Some(request), without };
         async move { ClusterClient::new(connection).end_recovery(request).await }
@@ -89,14 +89,14 @@ async fn end_recovery(client: &MdmClient, without: &[&str]) -> Result<(), MdmErr
 }
 
 async fn pgs(client: &MdmClient) -> Vec<pflex_proto::pb::Pg> {
-    let asked = client.read(PATIENCE, |connection| async move {
+    let asked = client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_pgs(ListPgsRequest::default()).await
     });
     asked.await.unwrap().pgs
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
+async fn server_reports_override_the_backup_after_a_restore() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
     let first = FakeSds::create(&cluster, 1).await;
@@ -107,15 +107,15 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     back_up(&cluster, &path).await;
     assert!(rows(&path).unwrap() > 10);
     // After the backup, the second server leaves every PG and the first continues alone.
-    let stale = known(&*second.sees(|map| map.pgs.len() == 8).await, 2);
+    let stale = pg_reports(&*second.wait_for_map(|map| map.pgs.len() == 8).await, 2);
     cluster.create_domain("lost").await.unwrap();
-    second.die();
-    let alone = first.sees(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 1)).await;
+    second.kill();
+    let alone = first.wait_for_map(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 1)).await;
     let highest = alone.pgs.values().map(|pg| pg.epoch.get()).max().unwrap();
-    let newest = known(&alone, 1);
+    let newest = pg_reports(&alone, 1);
     let before = status(&cluster.client).await;
-    first.die();
-    let joining = cluster.joining(7, vec![Endpoint::new("127.0.0.1", 1)]);
+    first.kill();
+    let joining = cluster.joining_member(7, vec![Endpoint::new("127.0.0.1", 1)]);
     let id = cluster.id;
     cluster.stop().await;
 
@@ -143,7 +143,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     assert_eq!(domains(&client).await.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>(), ["d"]);
 
     // A server from before the restore is accepted only after it has reported its PG configurations.
-    let mute = client.read(PATIENCE, |connection| async move {
+    let mute = client.read(TIMEOUT, |connection| async move {
         let device = RegisteredDevice { uuid: vec![2; 16], incarnation: 2, capacity_bytes: GIB, ..Default::default() };
         let register = RegisterRequest {
             kind: ComponentKind::Sds.into(),
@@ -156,13 +156,13 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     });
     assert_eq!(mute.await.unwrap_err().reason(), Some(Reason::ReportFirst));
     client.set_generation(ClusterGeneration(after.cluster_generation));
-    let second = FakeSds::come_back(&client, 2, 2, stale).await;
+    let second = FakeSds::start_after_restore(&client, 2, 2, stale).await;
     let refused = end_recovery(&client, &[]).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition));
     assert!(refused.to_string().contains("server s1 (devices 1) has not reported"), "{refused}");
-    let seen = second.sees(|map| map.recovering).await;
+    let seen = second.wait_for_map(|map| map.recovering).await;
     assert!(seen.pgs.values().all(|pg| pg.primary.is_none()), "nobody serves meanwhile");
-    let first = FakeSds::come_back(&client, 1, 2, newest).await;
+    let first = FakeSds::start_after_restore(&client, 1, 2, newest).await;
     assert!(status(&client).await.awaited_sds.is_empty());
     end_recovery(&client, &[]).await.unwrap();
     assert_eq!(end_recovery(&client, &[]).await.unwrap_err().reason(), Some(Reason::Precondition), "it is over");
@@ -171,11 +171,11 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
         assert_eq!((pg.primary_device_id, in_sync), (1, vec![1]), "2 lacks what was acknowledged since: {pg:?}");
         assert!(pg.epoch > highest);
     }
-    let seen = first.sees(|map| !map.recovering).await;
+    let seen = first.wait_for_map(|map| !map.recovering).await;
     assert!(seen.pgs.values().all(|pg| pg.primary == Some(DeviceId(1))));
 
     // New objects never reuse an id that was issued before the restore.
-    let made = client.write(PATIENCE, |connection, request| {
+    let made = client.write(TIMEOUT, |connection, request| {
         let message = pflex_proto::pb::CreateVolumeRequest {
             request: Some(request),
             name: "w".into(),
@@ -189,7 +189,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     // A client that has seen a newer cluster generation rejects the MDMs of this one.
     let ahead = MdmClient::new("ahead", vec![joining.api()], &TlsContext::plaintext());
     ahead.set_generation(ClusterGeneration(after.cluster_generation + 1));
-    let patience = Patience::within(std::time::Duration::from_millis(500));
+    let patience = CallTimeouts::within(std::time::Duration::from_millis(500));
     let refused = ahead.read(patience, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest { stale: true }).await
     });
@@ -202,7 +202,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_copy_is_given_up_by_force_and_named() {
+async fn forced_promotion_gives_up_a_lost_replica_and_reports_it() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let first = FakeSds::create(&cluster, 1).await;
@@ -210,22 +210,22 @@ async fn a_lost_copy_is_given_up_by_force_and_named() {
     cluster.create_volume("v", GIB).await.unwrap();
     // A server's map may still predate the creation of the PGs.
     let copies = |map: &ClusterMap, copies| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == copies);
-    first.sees(|map| copies(map, 2)).await;
-    second.die();
-    let alone = first.sees(|map| copies(map, 1)).await;
+    first.wait_for_map(|map| copies(map, 2)).await;
+    second.kill();
+    let alone = first.wait_for_map(|map| copies(map, 1)).await;
     first.activate(&cluster, &alone).await;
     let second = FakeSds::start(&cluster, 2, 2).await;
-    first.die();
-    second.sees(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.primary.is_none())).await;
+    first.kill();
+    second.wait_for_map(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.primary.is_none())).await;
 
     let freeze = |device_id| {
-        cluster.client.write(PATIENCE, move |connection, request| {
+        cluster.client.write(TIMEOUT, move |connection, request| {
             let message = FreezePgRequest { request: Some(request), pool: "p".into(), index: 3, device_id };
             async move { RecoveryClient::new(connection).freeze_pg(message).await }
         })
     };
     let promote = || {
-        cluster.client.write(PATIENCE, |connection, request| {
+        cluster.client.write(TIMEOUT, |connection, request| {
             let message = PromotePgRequest { request: Some(request), pool: "p".into(), index: 3, device_id: 2 };
             async move { RecoveryClient::new(connection).promote_pg(message).await }
         })
@@ -236,13 +236,13 @@ async fn a_lost_copy_is_given_up_by_force_and_named() {
     assert_eq!((frozen.lost, frozen.volumes), (vec!["device 1 of sds s1".to_owned()], vec!["v".to_owned()]));
     let seen = status(&cluster.client).await;
     assert!(seen.reasons.iter().any(|reason| reason.why.contains("frozen for forced promotion")), "{:?}", seen.reasons);
-    let map = second.sees(|map| map.pools.values().any(|pool| !pool.frozen.is_empty())).await;
+    let map = second.wait_for_map(|map| map.pools.values().any(|pool| !pool.frozen.is_empty())).await;
     assert!(map.pgs.values().all(|pg| pg.primary.is_none()));
     let waits = promote().await.unwrap();
     assert!(waits.wait_ms > 60_000, "tokens of before live on: {}", waits.wait_ms);
 
     // The device returns empty, which proves that the process that had it open is dead.
-    let emptied = cluster.client.read(PATIENCE, |connection| async move {
+    let emptied = cluster.client.read(TIMEOUT, |connection| async move {
         let device = RegisteredDevice {
             uuid: vec![1; 16],
             incarnation: 2,
@@ -263,14 +263,14 @@ async fn a_lost_copy_is_given_up_by_force_and_named() {
     let done = promote().await.unwrap();
     let pg = done.pg.unwrap();
     assert_eq!((done.wait_ms, pg.primary_device_id, pg.forced), (0, 2, true));
-    let events = cluster.client.read(PATIENCE, |connection| async move {
+    let events = cluster.client.read(TIMEOUT, |connection| async move {
         let request = ListEventsRequest { least_severity: "critical".into(), ..Default::default() };
         InsightClient::new(connection).events(request).await
     });
     let events = events.await.unwrap().events;
     let event = events.iter().find(|event| event.kind == "pg.promote").unwrap();
     assert!(event.what.contains("only device 1 on server s1 had are lost"), "{}", event.what);
-    let unfrozen = cluster.client.write(PATIENCE, |connection, request| {
+    let unfrozen = cluster.client.write(TIMEOUT, |connection, request| {
         let message = UnfreezePgRequest { request: Some(request), pool: "p".into(), index: 3 };
         async move { RecoveryClient::new(connection).unfreeze_pg(message).await }
     });
@@ -284,8 +284,8 @@ async fn a_restored_cluster_grows_again() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     back_up(&cluster, &path).await;
-    let mut restored = cluster.joining(2, vec![Endpoint::new("127.0.0.1", 1)]);
-    cluster.take(1).stop().await;
+    let mut restored = cluster.joining_member(2, vec![Endpoint::new("127.0.0.1", 1)]);
+    cluster.take_member(1).stop().await;
     daemon::restore(&MdmConfig::try_from(restored.file.clone()).unwrap(), &path).unwrap();
     restored.start();
     cluster.client.learn_members(1 << 40, vec![restored.api()]).await;
@@ -300,7 +300,7 @@ async fn a_restored_cluster_grows_again() {
     cluster.create_domain("second").await.unwrap();
     let snapshot = cluster
         .client
-        .read(PATIENCE, |connection| async move { ClusterClient::new(connection).snapshot(SnapshotRequest {}).await });
+        .read(TIMEOUT, |connection| async move { ClusterClient::new(connection).snapshot(SnapshotRequest {}).await });
     let snapshot = snapshot.await.unwrap();
     assert!(snapshot.last_index > 1 << 40 && snapshot.bytes > 0, "{snapshot:?}");
     cluster.stop().await;
@@ -313,7 +313,7 @@ async fn a_bad_backup_makes_no_store() {
     let path = dir.path().join("backup");
     back_up(&cluster, &path).await;
     let whole = std::fs::read(&path).unwrap();
-    let joining = cluster.joining(2, vec![Endpoint::new("127.0.0.1", 1)]);
+    let joining = cluster.joining_member(2, vec![Endpoint::new("127.0.0.1", 1)]);
     let config = MdmConfig::try_from(joining.file.clone()).unwrap();
     let refused = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();

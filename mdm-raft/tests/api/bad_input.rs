@@ -22,15 +22,15 @@ use tonic::{
 };
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
 /// A codec that sends bytes unchanged.
 #[derive(Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -45,7 +45,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -55,7 +55,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -69,7 +69,7 @@ pub(crate) async fn raw_call(api: &Endpoint, path: &'static str, message: &'stat
     let mut grpc = Grpc::new(api.channel(&TlsContext::plaintext()));
     grpc.ready().await.unwrap();
     let request = Request::new(Bytes::from_static(message));
-    grpc.unary(request, path.parse().unwrap(), Raw).await.map(tonic::Response::into_inner)
+    grpc.unary(request, path.parse().unwrap(), RawCodec).await.map(tonic::Response::into_inner)
 }
 
 /// Returns the full cluster map, ignoring its revision.
@@ -88,7 +88,7 @@ async fn map_of(cluster: &Cluster) -> ClusterMap {
 macro_rules! write {
     ($cluster:expr, $method:ident ($request:expr)) => {{
         let message = $request;
-        let written = $cluster.client.write(PATIENCE, |connection, request| {
+        let written = $cluster.client.write(TIMEOUT, |connection, request| {
             let mut message = message.clone();
             message.request = Some(request);
             async move { AdminClient::new(connection).$method(message).await }
@@ -102,11 +102,11 @@ fn name(name: &str) -> DeleteRequest {
 }
 
 /// Starts a cluster with a pool, a mapped volume and an unmapped volume.
-async fn world() -> (Cluster, FakeSds, FakeSds) {
+async fn populated_cluster() -> (Cluster, FakeSds, FakeSds) {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
-    one.sees(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
+    one.wait_for_map(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
     cluster.create_sdc("c").await;
     cluster.create_volume("v", GIB).await.unwrap();
     cluster.create_volume("w", GIB).await.unwrap();
@@ -116,7 +116,7 @@ async fn world() -> (Cluster, FakeSds, FakeSds) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_refusal_is_precise_and_changes_nothing() {
-    let (cluster, one, _two) = world().await;
+    let (cluster, one, _two) = populated_cluster().await;
     let before = map_of(&cluster).await;
     let long = "n".repeat(64);
     let pool = |name: &str, pg_count| CreatePoolRequest { name: name.into(), pg_count, ..Default::default() };
@@ -185,7 +185,7 @@ async fn every_refusal_is_precise_and_changes_nothing() {
     };
     let reconfigure = |process_id: Vec<u8>, epoch| {
         let request = ReconfigureRequest { sds_id, process_id, proposals: vec![proposal(epoch)], ..Default::default() };
-        cluster.client.read(PATIENCE, move |connection| {
+        cluster.client.read(TIMEOUT, move |connection| {
             let request = request.clone();
             async move { PlacementClient::new(connection).reconfigure(request).await }
         })
@@ -194,7 +194,7 @@ async fn every_refusal_is_precise_and_changes_nothing() {
     assert!(!reply.results[0].accepted, "{reply:?}");
     assert_eq!(reply.results[0].current.as_ref().unwrap().epoch, group.epoch, "and it says what is");
     assert_eq!(reconfigure(vec![9; 16], group.epoch).await.unwrap_err().reason(), Some(Reason::StaleEpoch));
-    let issue = cluster.client.read(PATIENCE, |connection| async move {
+    let issue = cluster.client.read(TIMEOUT, |connection| async move {
         let request = IssueTokensRequest { sdc_id: 99, process_id: vec![1; 16], ..Default::default() };
         TokensClient::new(connection).issue(request).await
     });
@@ -202,7 +202,7 @@ async fn every_refusal_is_precise_and_changes_nothing() {
     let register = |process_id: Vec<u8>, name: &str| {
         let request =
             RegisterRequest { kind: ComponentKind::Sdc.into(), name: name.into(), process_id, ..Default::default() };
-        cluster.client.read(PATIENCE, move |connection| {
+        cluster.client.read(TIMEOUT, move |connection| {
             let request = request.clone();
             async move { DiscoveryClient::new(connection).register(request).await }
         })
@@ -215,7 +215,7 @@ async fn every_refusal_is_precise_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_belongs_to_another_cluster_is_told_so_by_every_service() {
+async fn every_service_rejects_a_caller_from_another_cluster() {
     let cluster = Cluster::start(1).await;
     let before = map_of(&cluster).await;
     let api = cluster.members.lock().unwrap()[0].api();

@@ -3,13 +3,13 @@
 use std::{sync::Mutex, time::Duration};
 
 use pflex_common::{
-    mdm::{MdmClient, MdmError, Patience},
+    mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_mdm::{
     daemon::{self, DaemonError, JoinFile, Limits, MdmConfig, MdmConfigFile, MemberFile},
-    raft::Links,
+    raft::FaultInjector,
 };
 use pflex_proto::{
     ids::{ClusterId, MdmId, StoreUuid},
@@ -25,13 +25,13 @@ use uuid::Uuid;
 
 use crate::ports;
 
-pub(crate) const PATIENCE: Patience = Patience::within(Duration::from_secs(20));
+pub(crate) const TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(20));
 pub(crate) const GIB: u64 = 1 << 30;
 
 pub(crate) struct Member {
     pub(crate) file: MdmConfigFile,
     /// Injects faults into this member's Raft traffic.
-    pub(crate) links: Links,
+    pub(crate) links: FaultInjector,
     _dir: TempDir,
     running: Option<(Shutdown, JoinHandle<Result<(), DaemonError>>)>,
 }
@@ -69,11 +69,11 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `n` members and waits until the cluster is bootstrapped.
     pub(crate) async fn start(n: u64) -> Self {
-        Self::start_within(n, Limits::default()).await
+        Self::start_with_limits(n, Limits::default()).await
     }
 
     /// Like [`start`](Self::start), with the given concurrency limits.
-    pub(crate) async fn start_within(n: u64, limits: Limits) -> Self {
+    pub(crate) async fn start_with_limits(n: u64, limits: Limits) -> Self {
         let id = ClusterId(Uuid::new_v4());
         let ports: Vec<u16> = (0..2 * n).map(|_| ports::claim()).collect();
         let files: Vec<MemberFile> = (1..=n)
@@ -99,7 +99,7 @@ impl Cluster {
                 limits,
             };
             daemon::init(&MdmConfig::try_from(file.clone()).unwrap()).unwrap();
-            let mut member = Member { file, links: Links::default(), _dir: dir, running: None };
+            let mut member = Member { file, links: FaultInjector::default(), _dir: dir, running: None };
             member.start();
             members.push(member);
         }
@@ -109,13 +109,13 @@ impl Cluster {
         let cluster = Self { id, members: Mutex::new(members), client };
         cluster.create_domain("d").await.unwrap();
         for member in &files {
-            until_it_has_a_domain(&member.api).await;
+            wait_for_domain(&member.api).await;
         }
         cluster
     }
 
     pub(crate) async fn create_domain(&self, name: &str) -> Result<(), MdmError> {
-        let created = self.client.write(PATIENCE, |connection, request| {
+        let created = self.client.write(TIMEOUT, |connection, request| {
             let message = CreateDomainRequest { request: Some(request), name: name.to_owned(), if_not_exists: false };
             async move { AdminClient::new(connection).create_domain(message).await }
         });
@@ -123,7 +123,7 @@ impl Cluster {
     }
 
     pub(crate) async fn create_pool(&self, name: &str, pg_count: u32) {
-        let created = self.client.write(PATIENCE, |connection, request| {
+        let created = self.client.write(TIMEOUT, |connection, request| {
             let message =
                 CreatePoolRequest { request: Some(request), name: name.to_owned(), pg_count, ..Default::default() };
             async move { AdminClient::new(connection).create_pool(message).await }
@@ -132,7 +132,7 @@ impl Cluster {
     }
 
     pub(crate) async fn create_sdc(&self, name: &str) -> u32 {
-        let created = self.client.write(PATIENCE, |connection, request| {
+        let created = self.client.write(TIMEOUT, |connection, request| {
             let message = CreateSdcRequest { request: Some(request), name: name.to_owned(), if_not_exists: false };
             async move { AdminClient::new(connection).create_sdc(message).await }
         });
@@ -140,7 +140,7 @@ impl Cluster {
     }
 
     pub(crate) async fn create_volume(&self, name: &str, size_bytes: u64) -> Result<Volume, MdmError> {
-        let created = self.client.write(PATIENCE, |connection, request| {
+        let created = self.client.write(TIMEOUT, |connection, request| {
             let message =
                 CreateVolumeRequest { request: Some(request), name: name.to_owned(), size_bytes, ..Default::default() };
             async move { AdminClient::new(connection).create_volume(message).await }
@@ -149,7 +149,7 @@ impl Cluster {
     }
 
     pub(crate) async fn map_volume(&self, volume: &str, sdc: &str) -> Volume {
-        let mapped = self.client.write(PATIENCE, |connection, request| {
+        let mapped = self.client.write(TIMEOUT, |connection, request| {
             let message = MapVolumeRequest {
                 request: Some(request),
                 volume: volume.to_owned(),
@@ -162,7 +162,7 @@ impl Cluster {
     }
 
     pub(crate) async fn status(&self) -> ClusterStatus {
-        let asked = self.client.read(PATIENCE, |connection| async move {
+        let asked = self.client.read(TIMEOUT, |connection| async move {
             ClusterClient::new(connection).status(ClusterStatusRequest { stale: false }).await
         });
         asked.await.unwrap()
@@ -180,22 +180,22 @@ impl Cluster {
 
     /// Starts an MDM that waits to be added, and returns its API address.
     pub(crate) fn join(&self, id: u64) -> Endpoint {
-        self.start_joining(self.joining(id, self.client.members()))
+        self.start_joining(self.joining_member(id, self.client.members()))
     }
 
     /// Like [`join`](Self::join), but the MDM cannot reach any existing member.
-    pub(crate) fn join_blindly(&self, id: u64) -> Endpoint {
-        self.start_joining(self.joining(id, vec![Endpoint::new("127.0.0.1", 1)]))
+    pub(crate) fn join_without_peers(&self, id: u64) -> Endpoint {
+        self.start_joining(self.joining_member(id, vec![Endpoint::new("127.0.0.1", 1)]))
     }
 
     /// Starts a joining MDM that is expected to fail, and returns its error.
-    pub(crate) async fn join_in_vain(&self, id: u64) -> DaemonError {
-        let member = self.joining(id, self.client.members());
+    pub(crate) async fn join_error(&self, id: u64) -> DaemonError {
+        let member = self.joining_member(id, self.client.members());
         let config = MdmConfig::try_from(member.file.clone()).unwrap();
         daemon::run(config, TlsContext::plaintext(), Shutdown::new()).await.unwrap_err()
     }
 
-    pub(crate) fn joining(&self, id: u64, mdm: Vec<Endpoint>) -> Member {
+    pub(crate) fn joining_member(&self, id: u64, mdm: Vec<Endpoint>) -> Member {
         let [api, raft] = [(); 2].map(|()| Endpoint::new("127.0.0.1", ports::claim()));
         let dir = tempfile::tempdir().unwrap();
         let file = MdmConfigFile {
@@ -208,7 +208,7 @@ impl Cluster {
             join: Some(JoinFile { api, raft, mdm, store: None }),
             limits: Limits::default(),
         };
-        Member { file, links: Links::default(), _dir: dir, running: None }
+        Member { file, links: FaultInjector::default(), _dir: dir, running: None }
     }
 
     fn start_joining(&self, mut member: Member) -> Endpoint {
@@ -219,12 +219,12 @@ impl Cluster {
     }
 
     /// Removes a member from the list, for the caller to stop. Dropping it deletes its directory.
-    pub(crate) fn take(&self, id: u64) -> Member {
-        let at = self.at(id);
+    pub(crate) fn take_member(&self, id: u64) -> Member {
+        let at = self.index_of(id);
         self.members.lock().unwrap().remove(at)
     }
 
-    fn at(&self, id: u64) -> usize {
+    fn index_of(&self, id: u64) -> usize {
         self.members.lock().unwrap().iter().position(|member| member.file.id == MdmId(id)).unwrap()
     }
 
@@ -243,7 +243,7 @@ impl Cluster {
 }
 
 /// Waits until this member has caught up. A leader needs only a majority, so the last member may still be starting.
-async fn until_it_has_a_domain(api: &Endpoint) {
+async fn wait_for_domain(api: &Endpoint) {
     let mut admin = AdminClient::new(api.channel(&TlsContext::plaintext()));
     let stale = ListRequest { stale: true, ..Default::default() };
     while admin.list_domains(stale.clone()).await.map_or(0, |reply| reply.into_inner().domains.len()) == 0 {

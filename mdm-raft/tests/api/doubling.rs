@@ -12,13 +12,13 @@ use pflex_proto::{
 use uuid::Uuid;
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
-    watch::open_when_there,
+    watch::open_with_retry,
 };
 
-async fn set(cluster: &Cluster, pool: &str, pg_count: u32) -> Result<Pool, MdmError> {
-    let doubled = cluster.client.write(PATIENCE, |connection, request| {
+async fn set_pg_count(cluster: &Cluster, pool: &str, pg_count: u32) -> Result<Pool, MdmError> {
+    let doubled = cluster.client.write(TIMEOUT, |connection, request| {
         let message = SetPgCountRequest { request: Some(request), pool: pool.to_owned(), pg_count };
         async move { AdminClient::new(connection).set_pg_count(message).await }
     });
@@ -33,7 +33,7 @@ async fn register_sdc(cluster: &Cluster, name: &str, follows_doubling: bool) -> 
         follows_doubling,
         ..Default::default()
     };
-    let registered = cluster.client.read(PATIENCE, |connection| {
+    let registered = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { DiscoveryClient::new(connection).register(message).await }
     });
@@ -41,16 +41,16 @@ async fn register_sdc(cluster: &Cluster, name: &str, follows_doubling: bool) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_gets_the_pool_and_all_of_its_groups_in_one_update() {
+async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 512).await;
     let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
     cluster.create_volume("v", GIB).await.unwrap();
-    let before = one.sees(|map| map.pgs.len() == 512 && map.volume_named("v").is_some()).await;
+    let before = one.wait_for_map(|map| map.pgs.len() == 512 && map.volume_named("v").is_some()).await;
     let api = cluster.members.lock().unwrap()[1].api();
-    let mut stream = open_when_there(&api, before.revision.get()).await;
+    let mut stream = open_with_retry(&api, before.revision.get()).await;
 
-    let pool = set(&cluster, "p", 1_024).await.unwrap();
+    let pool = set_pg_count(&cluster, "p", 1_024).await.unwrap();
     assert_eq!((pool.name.as_str(), pool.pg_count, pool.first_pg_count), ("p", 1_024, 512));
     let update: MapUpdate = loop {
         let reply = stream.message().await.unwrap().expect("the watch goes on");
@@ -59,7 +59,7 @@ async fn a_watcher_gets_the_pool_and_all_of_its_groups_in_one_update() {
         }
     };
     assert_eq!((update.pools[0].pg_count, update.pgs.len()), (1_024, 1_024));
-    let map = two.sees(|map| map.revision.get() >= update.revision).await;
+    let map = two.wait_for_map(|map| map.revision.get() >= update.revision).await;
     assert_eq!(map.pgs.len(), 1_024);
     for whole in before.pgs.values() {
         let half = PgId { index: PgIndex(whole.pg.index.get() + 512), ..whole.pg };
@@ -71,47 +71,47 @@ async fn a_watcher_gets_the_pool_and_all_of_its_groups_in_one_update() {
     }
 
     // Repeat the request in a new session, as a caller would that never got the first reply.
-    assert_eq!(set(&cluster, "p", 1_024).await.unwrap(), pool);
+    assert_eq!(set_pg_count(&cluster, "p", 1_024).await.unwrap(), pool);
     for (asked, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (8_192, Reason::LimitReached)] {
-        assert_eq!(set(&cluster, "p", asked).await.unwrap_err().reason(), Some(reason), "{asked}");
+        assert_eq!(set_pg_count(&cluster, "p", asked).await.unwrap_err().reason(), Some(reason), "{asked}");
     }
-    assert_eq!(set(&cluster, "q", 16).await.unwrap_err().reason(), Some(Reason::NotFound));
+    assert_eq!(set_pg_count(&cluster, "q", 16).await.unwrap_err().reason(), Some(Reason::NotFound));
     cluster.stop().await;
 }
 
 /// A caller that splits in several steps waits for this count to reach zero.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_pool_says_how_many_devices_have_not_followed() {
+async fn the_pool_counts_devices_that_have_not_applied_the_split() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let (_one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
     cluster.create_volume("v", GIB).await.unwrap();
-    until_there_are(&cluster, 0).await;
-    two.says.send_modify(|says| says.stuck = true);
-    set(&cluster, "p", 16).await.unwrap();
+    wait_for_pending_devices(&cluster, 0).await;
+    two.behavior.send_modify(|says| says.stuck = true);
+    set_pg_count(&cluster, "p", 16).await.unwrap();
     // The other server applies the split soon, but the stuck one never does.
-    until_there_are(&cluster, 1).await;
-    assert_eq!(to_follow(&cluster).await, 1);
-    two.says.send_modify(|says| says.stuck = false);
-    until_there_are(&cluster, 0).await;
+    wait_for_pending_devices(&cluster, 1).await;
+    assert_eq!(devices_pending_split(&cluster).await, 1);
+    two.behavior.send_modify(|says| says.stuck = false);
+    wait_for_pending_devices(&cluster, 0).await;
     cluster.stop().await;
 }
 
-async fn to_follow(cluster: &Cluster) -> u32 {
-    let asked = cluster.client.read(PATIENCE, |connection| async move {
+async fn devices_pending_split(cluster: &Cluster) -> u32 {
+    let asked = cluster.client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_pools(ListRequest::default()).await
     });
     asked.await.unwrap().pools[0].devices_to_follow
 }
 
-async fn until_there_are(cluster: &Cluster, devices: u32) {
-    while to_follow(cluster).await != devices {
+async fn wait_for_pending_devices(cluster: &Cluster, devices: u32) {
+    while devices_pending_split(cluster).await != devices {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_follow_is_named_and_later_kept_out() {
+async fn a_client_without_split_support_is_named_and_later_refused() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let _two = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
@@ -119,12 +119,12 @@ async fn a_client_that_does_not_follow_is_named_and_later_kept_out() {
     cluster.create_volume("v", GIB).await.unwrap();
     cluster.map_volume("v", "c").await;
     register_sdc(&cluster, "c", false).await.unwrap();
-    let refused = set(&cluster, "p", 16).await.unwrap_err();
+    let refused = set_pg_count(&cluster, "p", 16).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition));
     assert!(refused.to_string().contains("by client c; upgrade them first"), "{refused}");
 
     register_sdc(&cluster, "c", true).await.unwrap();
-    set(&cluster, "p", 16).await.unwrap();
+    set_pg_count(&cluster, "p", 16).await.unwrap();
     let refused = register_sdc(&cluster, "c", false).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition));
     assert!(refused.to_string().contains("was split from 8 to 16"), "{refused}");

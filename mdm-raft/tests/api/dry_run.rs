@@ -13,12 +13,12 @@ use pflex_proto::{
 };
 use tonic::{Code, transport::Uri};
 
-use super::cluster::{Cluster, PATIENCE};
+use super::cluster::{Cluster, TIMEOUT};
 
 macro_rules! dry {
     ($cluster:expr, $client:ident . $method:ident ($request:expr)) => {{
         let request = $request;
-        let call = $cluster.client.read(PATIENCE, |connection| {
+        let call = $cluster.client.read(TIMEOUT, |connection| {
             let (mut client, request) = ($client::with_origin(connection, Uri::from_static(PREFIX)), request.clone());
             async move { client.$method(request).await }
         });
@@ -44,10 +44,10 @@ async fn a_command_is_checked_and_not_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_members_and_their_leader_stay() {
+async fn a_dry_run_changes_neither_members_nor_leader() {
     let cluster = Cluster::start(3).await;
     let new = AddNodeRequest { id: 4, api_address: cluster.join(4).to_string(), raft_address: String::new() };
-    let deadline = Instant::now() + PATIENCE.deadline;
+    let deadline = Instant::now() + TIMEOUT.deadline;
     while let Err(error) = dry!(cluster, ClusterClient.add_node(new.clone())) {
         assert!(Instant::now() < deadline, "the new node does not start: {error}");
         tokio::time::sleep(Duration::from_millis(20)).await;

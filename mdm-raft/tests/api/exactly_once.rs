@@ -25,13 +25,13 @@ use rand::{Rng, RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom 
 use tonic::{Code, Status, transport::Channel};
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
 const CLIENTS: usize = 3;
 const ROUNDS: usize = 6;
-const PATIENT: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Set `PFLEX_SEED` to repeat a run.
 fn seed() -> u64 {
@@ -74,7 +74,7 @@ impl Client {
 
     /// Retries the rename until its outcome is definite.
     async fn rename(&mut self, message: RenameRequest) -> Result<Volume, Reason> {
-        let deadline = Instant::now() + PATIENT;
+        let deadline = Instant::now() + LONG_TIMEOUT;
         loop {
             assert!(Instant::now() < deadline, "no answer to {message:?}");
             match self.send(message.clone()).await {
@@ -113,7 +113,7 @@ impl Client {
 }
 
 async fn open_session(cluster: &Cluster, name: String) -> u64 {
-    let opened = cluster.client.read(PATIENCE, |connection| {
+    let opened = cluster.client.read(TIMEOUT, |connection| {
         let request = OpenClientRequest { name: name.clone() };
         async move { SessionsClient::new(connection).open_client(request).await }
     });
@@ -121,7 +121,7 @@ async fn open_session(cluster: &Cluster, name: String) -> u64 {
 }
 
 async fn volumes(cluster: &Cluster) -> Vec<Volume> {
-    let listed = cluster.client.read(PATIENCE, |connection| async move {
+    let listed = cluster.client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_volumes(ListRequest::default()).await
     });
     listed.await.unwrap().volumes
@@ -132,7 +132,7 @@ async fn renames(cluster: &Cluster) -> Vec<String> {
     let (mut after, mut names) = (0, Vec::new());
     loop {
         let request = ListEventsRequest { after_revision: after, limit: 4_096, ..Default::default() };
-        let listed = cluster.client.read(PATIENCE, |connection| {
+        let listed = cluster.client.read(TIMEOUT, |connection| {
             let request = request.clone();
             async move { InsightClient::new(connection).events(request).await }
         });
@@ -149,7 +149,7 @@ async fn renames(cluster: &Cluster) -> Vec<String> {
 
 /// The recorded results of a run. The check uses only these, so the test can also prove that it detects bugs.
 #[derive(Clone)]
-struct Seen {
+struct RunResult {
     /// The number of acknowledged renames per client.
     answered: Vec<u64>,
     /// The final volume names, in client order.
@@ -158,7 +158,7 @@ struct Seen {
     renamed: Vec<String>,
 }
 
-impl Seen {
+impl RunResult {
     fn check(&self) -> Result<(), String> {
         let expected: Vec<String> =
             (0..).zip(&self.answered).map(|(n, done): (u64, _)| format!("c{n}-{done}")).collect();
@@ -177,7 +177,7 @@ impl Seen {
     }
 
     /// Asserts that the check detects a command that was executed twice, lost, or acknowledged before it was logged.
-    fn spoiled_it_is_found_out(&self, rng: &mut impl Rng) {
+    fn assert_mutations_are_detected(&self, rng: &mut impl Rng) {
         let at = rng.random_range(0..self.renamed.len());
         let mine = self.renamed[at].split('-').next().unwrap().to_owned();
         let spoil = |what: &str, change: &dyn Fn(&mut Self)| {
@@ -203,7 +203,7 @@ impl Seen {
 async fn fault(cluster: &Cluster, rng: &mut impl Rng) -> &'static str {
     match rng.random_range(0..3) {
         0 => {
-            let transfer = cluster.client.read(PATIENCE, |connection| async move {
+            let transfer = cluster.client.read(TIMEOUT, |connection| async move {
                 ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: 0 }).await
             });
             // The transfer may fail because its target is still starting.
@@ -233,7 +233,7 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let _two = FakeSds::create(&cluster, 2).await;
-    one.sees(|map| map.pgs.len() == 8).await;
+    one.wait_for_map(|map| map.pgs.len() == 8).await;
     let apis: Vec<Endpoint> = cluster.members.lock().unwrap().iter().map(super::cluster::Member::api).collect();
     let over = Arc::new(AtomicBool::new(false));
     let mut clients = Vec::new();
@@ -257,7 +257,7 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
 
     let mut names: Vec<String> = volumes(&cluster).await.into_iter().map(|volume| volume.name).collect();
     names.sort();
-    let seen = Seen {
+    let seen = RunResult {
         answered: done.iter().map(|client| client.done).collect(),
         names: names.clone(),
         renamed: renames(&cluster).await,
@@ -267,15 +267,15 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
         println!("{}: {} renames, {} sent late, {} given up", client.name, client.done, client.late, client.unanswered);
         assert!(client.done > 1);
     }
-    seen.spoiled_it_is_found_out(&mut rng);
+    seen.assert_mutations_are_detected(&mut rng);
 
     // Advance log time past the one-hour session expiry: a retry then gets an unknown outcome and is not executed.
     let last = done[0].step(done[0].done + 1);
     let stamp = one.stamp.borrow().0;
     let goal = stamp + 3_600_001 + 60_000;
-    one.says.send_modify(|says| says.log_time_ms = goal);
+    one.behavior.send_modify(|says| says.log_time_ms = goal);
     let mut stamps = one.stamp.clone();
-    let passed = tokio::time::timeout(PATIENT, stamps.wait_for(|stamp| stamp.0 >= goal)).await;
+    let passed = tokio::time::timeout(LONG_TIMEOUT, stamps.wait_for(|stamp| stamp.0 >= goal)).await;
     passed.expect("log time goes on").unwrap();
     let client = &mut done[0];
     let answered = client.step(client.done);

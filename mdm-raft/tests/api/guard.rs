@@ -36,9 +36,9 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_is_answered_with_a_time_to_come_again_and_raft_does_not_notice() {
+async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
     let limits = Limits { proposals: 4, ..Limits::default() };
-    let cluster = Cluster::start_within(3, limits).await;
+    let cluster = Cluster::start_with_limits(3, limits).await;
     let before = cluster.status().await;
     let leader = cluster.ports()[usize::try_from(before.leader).unwrap() - 1][0];
     let over = Arc::new(AtomicBool::new(false));
@@ -79,10 +79,10 @@ async fn a_flood_is_answered_with_a_time_to_come_again_and_raft_does_not_notice(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_say_nothing_are_few_and_short() {
+async fn connections_without_a_handshake_are_limited_and_time_out() {
     const PLACES: usize = 40;
     let limits = Limits { connections: PLACES, ..Limits::default() };
-    let cluster = Cluster::start_within(3, limits).await;
+    let cluster = Cluster::start_with_limits(3, limits).await;
     let before = cluster.status().await;
     let mut silent = Vec::new();
     for [api, raft] in cluster.ports() {
@@ -112,9 +112,9 @@ async fn connections_that_say_nothing_are_few_and_short() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_that_greeted_give_way_to_callers() {
+async fn idle_connections_are_evicted_for_active_callers() {
     const SLOTS: usize = 20;
-    let cluster = Cluster::start_within(1, Limits { connections: SLOTS, ..Limits::default() }).await;
+    let cluster = Cluster::start_with_limits(1, Limits { connections: SLOTS, ..Limits::default() }).await;
     let api = cluster.ports()[0][0];
     // A real client answers pings, so the server's keepalive never ends it.
     let connect = async || AdminClient::connect(format!("http://{api}")).await.unwrap();

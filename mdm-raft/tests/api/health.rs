@@ -14,14 +14,14 @@ use pflex_proto::{
 };
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     sds::FakeSds,
 };
 
 const STALE_MS: u64 = 10_000;
 
 async fn sdc(cluster: &Cluster) -> Component {
-    let asked = cluster.client.read(PATIENCE, |connection| async move {
+    let asked = cluster.client.read(TIMEOUT, |connection| async move {
         DiscoveryClient::new(connection).topology(TopologyRequest { stale: false }).await
     });
     let components = asked.await.unwrap().components;
@@ -47,7 +47,7 @@ async fn report(cluster: &Cluster, process: u8) -> Result<(), MdmError> {
 
 /// Sends a health report stamped with `wall_ms`; 0 means no timestamp.
 async fn report_at(cluster: &Cluster, process: u8, wall_ms: u64) -> Result<(), MdmError> {
-    let sent = cluster.client.read(PATIENCE, |connection| async move {
+    let sent = cluster.client.read(TIMEOUT, |connection| async move {
         let report = HealthReport {
             kind: ComponentKind::Sdc.into(),
             id: 1,
@@ -63,7 +63,7 @@ async fn report_at(cluster: &Cluster, process: u8, wall_ms: u64) -> Result<(), M
 
 /// Registers client `c` as process 1.
 async fn register(cluster: &Cluster) {
-    let registered = cluster.client.read(PATIENCE, |connection| async move {
+    let registered = cluster.client.read(TIMEOUT, |connection| async move {
         let host = HostInfo { host_name: "box7".into(), cores: 2, ..HostInfo::default() };
         let message = RegisterRequest {
             kind: ComponentKind::Sdc.into(),
@@ -81,7 +81,7 @@ async fn register(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     let cluster = Cluster::start(1).await;
-    let changed = cluster.client.write(PATIENCE, |connection, request| async move {
+    let changed = cluster.client.write(TIMEOUT, |connection, request| async move {
         let key = "health.stale_ms".to_owned();
         let changes = vec![SettingChange { key, value: STALE_MS, to_default: false }];
         let message = ChangeSettingsRequest { request: Some(request), changes };
@@ -103,7 +103,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     assert!(back.heard_ms_ago.is_some_and(|ms| ms < STALE_MS) && back.since_log_ms > stale.since_log_ms);
 
     // The first sample is taken at once, the next a minute later.
-    let samples = cluster.client.read(PATIENCE, |connection| async move {
+    let samples = cluster.client.read(TIMEOUT, |connection| async move {
         let message = SamplesRequest { kind: ComponentKind::Mdm.into(), name: "mdm1".into(), ..Default::default() };
         VitalsClient::new(connection).samples(message).await
     });
@@ -111,7 +111,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     assert_eq!(samples.len(), 1);
     assert!(samples[0].metrics.iter().any(|metric| metric.name.starts_with("cluster.")), "{samples:?}");
 
-    let starts = cluster.client.read(PATIENCE, |connection| async move {
+    let starts = cluster.client.read(TIMEOUT, |connection| async move {
         let message = RegistrationsRequest { kind: ComponentKind::Sdc.into(), name: "c".into(), stale: false };
         VitalsClient::new(connection).registrations(message).await
     });
@@ -122,7 +122,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
 
 /// Returns the cluster's health reasons that concern the client.
 async fn reasons(cluster: &Cluster) -> Vec<String> {
-    let asked = cluster.client.read(PATIENCE, |connection| async move {
+    let asked = cluster.client.read(TIMEOUT, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest::default()).await
     });
     let reasons = asked.await.unwrap().reasons;
@@ -130,7 +130,7 @@ async fn reasons(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_component_whose_clock_is_off_is_told_of_until_it_is_right() {
+async fn clock_skew_is_reported_until_it_is_corrected() {
     let cluster = Cluster::start(1).await;
     cluster.create_sdc("c").await;
     register(&cluster).await;
@@ -160,7 +160,7 @@ async fn a_component_whose_clock_is_off_is_told_of_until_it_is_right() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     let cluster = Cluster::start(1).await;
-    let changed = cluster.client.write(PATIENCE, |connection, request| async move {
+    let changed = cluster.client.write(TIMEOUT, |connection, request| async move {
         let changes = vec![SettingChange { key: "health.stale_ms".to_owned(), value: STALE_MS, to_default: false }];
         InsightClient::new(connection).change_settings(ChangeSettingsRequest { request: Some(request), changes }).await
     });
@@ -168,12 +168,12 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     cluster.create_sdc("c").await;
     register(&cluster).await;
     let (stuck, _current) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
-    stuck.says.send_modify(|says| says.stuck = true);
+    stuck.behavior.send_modify(|says| says.stuck = true);
     cluster.create_pool("p", 8).await;
     let report_until = async |map_revision: u64, expected: &[&str]| {
         let waited = async {
             loop {
-                let sent = cluster.client.read(PATIENCE, |connection| async move {
+                let sent = cluster.client.read(TIMEOUT, |connection| async move {
                     let (kind, map_revision) = (ComponentKind::Sdc.into(), Some(map_revision));
                     let report =
                         HealthReport { kind, id: 1, process_id: vec![1; 16], map_revision, ..Default::default() };
@@ -191,12 +191,12 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
         tokio::time::timeout(Duration::from_secs(90), waited).await.unwrap_or_else(|_| panic!("{expected:?}"))
     };
     assert_eq!(report_until(1, &["sds s1", "sdc c"]).await, "degraded");
-    let why = cluster.client.read(PATIENCE, |connection| async move {
+    let why = cluster.client.read(TIMEOUT, |connection| async move {
         InsightClient::new(connection).why(WhyRequest { stale: false, object: "sds s1".to_owned() }).await
     });
     let why = why.await.unwrap().explanations.remove(0);
     assert!(why.state == "degraded" && why.causes[0].what.starts_with("its cluster map has lagged"), "{why:?}");
-    stuck.says.send_modify(|says| says.stuck = false);
+    stuck.behavior.send_modify(|says| says.stuck = false);
     report_until(u64::MAX, &[]).await;
     cluster.stop().await;
 }

@@ -12,13 +12,13 @@ use pflex_proto::{
 };
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
 const HOUR_MS: u64 = 3_600_000;
 
-async fn four(members: u64) -> (Cluster, Vec<FakeSds>) {
+async fn four_servers(members: u64) -> (Cluster, Vec<FakeSds>) {
     let cluster = Cluster::start(members).await;
     // Postpone the balancing of primaries and replicas. It raises epochs, which would make this test's proposals stale.
     set(&cluster, "lead.return_ms", HOUR_MS).await;
@@ -36,7 +36,7 @@ async fn set_delay(cluster: &Cluster, value: u64) {
 }
 
 async fn set(cluster: &Cluster, key: &str, value: u64) {
-    let changed = cluster.client.write(PATIENCE, |connection, request| {
+    let changed = cluster.client.write(TIMEOUT, |connection, request| {
         let changes = vec![SettingChange { key: key.into(), value, to_default: false }];
         let message = ChangeSettingsRequest { request: Some(request), changes };
         async move { InsightClient::new(connection).change_settings(message).await }
@@ -45,14 +45,14 @@ async fn set(cluster: &Cluster, key: &str, value: u64) {
 }
 
 async fn rebuilds(cluster: &Cluster) -> Vec<RebuildRow> {
-    let asked = cluster.client.read(PATIENCE, |connection| async move {
+    let asked = cluster.client.read(TIMEOUT, |connection| async move {
         WorkClient::new(connection).list_rebuilds(ListRebuildsRequest::default()).await
     });
     asked.await.unwrap().rebuilds
 }
 
 /// Makes the primaries among `sds` report their resyncs as complete. Returns the number of PGs affected.
-async fn filled(cluster: &Cluster, sds: &[FakeSds], map: &ClusterMap) -> usize {
+async fn complete_resyncs(cluster: &Cluster, sds: &[FakeSds], map: &ClusterMap) -> usize {
     let mut done = 0;
     for server in sds {
         server.activate(cluster, map).await;
@@ -90,17 +90,17 @@ fn member(device_id: u32, sds_id: u32, incarnation: u64) -> Member {
     Member { device_id, sds_id, incarnation }
 }
 
-fn holds(map: &ClusterMap, sds: u32) -> bool {
+fn has_replicas(map: &ClusterMap, sds: u32) -> bool {
     map.pgs.values().any(|pg| pg.replicas.iter().any(|device| map.devices[device].sds.get() == sds))
 }
 
 /// Kills the last server, with a rebuild delay of an hour. Returns its id and the waiting rebuild.
-async fn one_dies(cluster: &Cluster, sds: &mut Vec<FakeSds>) -> (u32, RebuildRow) {
+async fn kill_last_server(cluster: &Cluster, sds: &mut Vec<FakeSds>) -> (u32, RebuildRow) {
     set_delay(cluster, HOUR_MS).await;
     let dead = sds.remove(3);
     let gone = dead.id;
-    dead.die();
-    let map = sds[0].sees(|map| map.pgs.values().any(|pg| pg.in_sync.len() == 1)).await;
+    dead.kill();
+    let map = sds[0].wait_for_map(|map| map.pgs.values().any(|pg| pg.in_sync.len() == 1)).await;
     let [row] = rebuilds(cluster).await.try_into().unwrap();
     // S11: a replica on the dead server cannot be replaced until its primary has activated a configuration without it.
     for server in sds.iter() {
@@ -110,21 +110,21 @@ async fn one_dies(cluster: &Cluster, sds: &mut Vec<FakeSds>) -> (u32, RebuildRow
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_of_a_dead_server_are_filled_elsewhere_and_the_rebuild_is_done() {
-    let (cluster, mut sds) = four(1).await;
-    let (gone, row) = one_dies(&cluster, &mut sds).await;
+async fn replicas_of_a_dead_server_are_rebuilt_on_other_servers() {
+    let (cluster, mut sds) = four_servers(1).await;
+    let (gone, row) = kill_last_server(&cluster, &mut sds).await;
     assert_eq!(row.state, "waiting");
     assert!(row.waits_for[0].starts_with("server s4 is down; rebuild on other devices starts in"), "{row:?}");
 
     set_delay(&cluster, 200).await;
-    let map = sds[0].sees(|map| !holds(map, gone)).await;
+    let map = sds[0].wait_for_map(|map| !has_replicas(map, gone)).await;
     for pg in map.pgs.values() {
         assert_eq!(pg.replicas.iter().collect::<BTreeSet<_>>().len(), 2, "{pg:?}");
         assert!(pg.primary.is_some());
     }
     let [running] = rebuilds(&cluster).await.try_into().unwrap();
     assert_eq!((running.id, running.state.as_str(), running.groups_left), (row.id, "running", row.groups_left));
-    assert_eq!(filled(&cluster, &sds, &map).await as u64, row.groups_left);
+    assert_eq!(complete_resyncs(&cluster, &sds, &map).await as u64, row.groups_left);
     let [done] = rebuilds(&cluster).await.try_into().unwrap();
     assert_eq!((done.id, done.state.as_str(), done.groups_done), (row.id, "done", row.groups_left));
 
@@ -132,26 +132,26 @@ async fn copies_of_a_dead_server_are_filled_elsewhere_and_the_rebuild_is_done() 
     let back = FakeSds::start(&cluster, 4, 2).await;
     // A watcher may first receive a map from before the server's registration.
     let here = |map: &ClusterMap| map.devices.values().any(|device| device.alive && device.incarnation.get() == 2);
-    let map = back.sees(here).await;
-    assert!(!holds(&map, gone) && map.pgs.values().all(|pg| pg.in_sync.len() == 2), "{:?}", map.pgs);
+    let map = back.wait_for_map(here).await;
+    assert!(!has_replicas(&map, gone) && map.pgs.values().all(|pg| pg.in_sync.len() == 2), "{:?}", map.pgs);
     assert_eq!(rebuilds(&cluster).await.len(), 1, "nothing is missing");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_leader_goes_on_where_the_last_one_stopped() {
-    let (cluster, mut sds) = four(3).await;
-    let (gone, row) = one_dies(&cluster, &mut sds).await;
+async fn a_new_leader_continues_the_rebuild() {
+    let (cluster, mut sds) = four_servers(3).await;
+    let (gone, row) = kill_last_server(&cluster, &mut sds).await;
 
     // The server went down under one leader; the next assigns replica targets, and a third sees the resync complete.
     let stopped = cluster.stop_leader().await;
     set_delay(&cluster, 200).await;
-    let map = sds[0].sees(|map| !holds(map, gone)).await;
+    let map = sds[0].wait_for_map(|map| !has_replicas(map, gone)).await;
     cluster.restart(stopped);
     cluster.stop_leader().await;
     let epochs: Vec<_> = map.pgs.values().map(|pg| pg.epoch).collect();
-    assert_eq!(filled(&cluster, &sds, &map).await as u64, row.groups_left);
-    let map = sds[0].sees(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
+    assert_eq!(complete_resyncs(&cluster, &sds, &map).await as u64, row.groups_left);
+    let map = sds[0].wait_for_map(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
     let raised = map.pgs.values().zip(epochs).filter(|(pg, before)| pg.epoch > *before).count();
     assert_eq!(raised as u64, row.groups_left, "nothing moved twice");
     let [done] = rebuilds(&cluster).await.try_into().unwrap();

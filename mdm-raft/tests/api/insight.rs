@@ -7,7 +7,7 @@ use pflex_proto::pb::{
 use pflex_proto::status::Reason;
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
@@ -17,7 +17,7 @@ async fn events(cluster: &Cluster, object: &str, least_severity: &str) -> Vec<Ev
         least_severity: least_severity.to_owned(),
         ..ListEventsRequest::default()
     };
-    let asked = cluster.client.read(PATIENCE, |connection| {
+    let asked = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { InsightClient::new(connection).events(message).await }
     });
@@ -26,7 +26,7 @@ async fn events(cluster: &Cluster, object: &str, least_severity: &str) -> Vec<Ev
 
 async fn why(cluster: &Cluster, object: &str) -> Result<WhyReply, pflex_common::mdm::MdmError> {
     let message = WhyRequest { object: object.to_owned(), ..WhyRequest::default() };
-    let asked = cluster.client.read(PATIENCE, |connection| {
+    let asked = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { InsightClient::new(connection).why(message).await }
     });
@@ -35,7 +35,7 @@ async fn why(cluster: &Cluster, object: &str) -> Result<WhyReply, pflex_common::
 
 async fn set(cluster: &Cluster, key: &str, value: u64) -> Result<SettingsReply, pflex_common::mdm::MdmError> {
     let change = SettingChange { key: key.to_owned(), value, to_default: false };
-    let changed = cluster.client.write(PATIENCE, |connection, request| {
+    let changed = cluster.client.write(TIMEOUT, |connection, request| {
         let message = ChangeSettingsRequest { request: Some(request), changes: vec![change.clone()] };
         async move { InsightClient::new(connection).change_settings(message).await }
     });
@@ -43,7 +43,7 @@ async fn set(cluster: &Cluster, key: &str, value: u64) -> Result<SettingsReply, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_reasons_limits_and_settings_are_there_to_ask() {
+async fn events_explanations_limits_and_settings_can_be_queried() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let (_one, _two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
@@ -60,7 +60,7 @@ async fn events_reasons_limits_and_settings_are_there_to_ask() {
     assert_eq!(why(&cluster, "volume nobody").await.unwrap_err().reason(), Some(Reason::NotFound));
     assert_eq!(why(&cluster, &"x".repeat(10_000)).await.unwrap_err().reason(), Some(Reason::Invalid));
 
-    let limits = cluster.client.read(PATIENCE, |connection| async move {
+    let limits = cluster.client.read(TIMEOUT, |connection| async move {
         InsightClient::new(connection).limits(LimitsRequest { stale: false }).await
     });
     let limits = limits.await.unwrap().limits;
@@ -79,18 +79,18 @@ async fn events_reasons_limits_and_settings_are_there_to_ask() {
 /// S23: a leader that gets heartbeats from only one of three servers may itself be partitioned. Another leader confirms
 /// the failure and then acts.
 #[tokio::test(flavor = "multi_thread")]
-async fn silence_of_most_sdss_is_believed_only_after_another_leader_has_looked() {
+async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
     let sds =
         [FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await, FakeSds::create(&cluster, 3).await];
     let [one, two, three] = &sds;
-    three.sees(|map| map.sds.len() == 3 && map.sds.values().all(|sds| sds.alive)).await;
+    three.wait_for_map(|map| map.sds.len() == 3 && map.sds.values().all(|sds| sds.alive)).await;
     let before = cluster.status().await;
     for sds in [one, two] {
-        sds.says.send_modify(|says| says.silent = true);
+        sds.behavior.send_modify(|says| says.silent = true);
     }
-    three.sees(|map| map.sds.values().filter(|sds| !sds.alive).count() == 2).await;
+    three.wait_for_map(|map| map.sds.values().filter(|sds| !sds.alive).count() == 2).await;
     let after = cluster.status().await;
     assert!(after.term > before.term && after.leader != before.leader, "{} led on", before.leader);
     let warnings = events(&cluster, "", "warning").await;
@@ -98,16 +98,16 @@ async fn silence_of_most_sdss_is_believed_only_after_another_leader_has_looked()
     assert_eq!(first, Some(("eviction.hold", format!("mdm {}", before.leader))), "{warnings:#?}");
 
     for sds in [one, two] {
-        sds.says.send_modify(|says| says.silent = false);
+        sds.behavior.send_modify(|says| says.silent = false);
     }
-    three.sees(|map| map.sds.values().all(|sds| sds.alive)).await;
+    three.wait_for_map(|map| map.sds.values().all(|sds| sds.alive)).await;
 
     // A second mass failure right after the first also trips the guard.
     let before = cluster.status().await;
     for sds in [one, two] {
-        sds.says.send_modify(|says| says.silent = true);
+        sds.behavior.send_modify(|says| says.silent = true);
     }
-    three.sees(|map| map.sds.values().filter(|sds| !sds.alive).count() == 2).await;
+    three.wait_for_map(|map| map.sds.values().filter(|sds| !sds.alive).count() == 2).await;
     let after = cluster.status().await;
     assert!(after.term > before.term && after.leader != before.leader, "{} led on", before.leader);
     cluster.stop().await;
@@ -115,13 +115,13 @@ async fn silence_of_most_sdss_is_believed_only_after_another_leader_has_looked()
 
 /// With no MDM to transfer leadership to, the leader acts on its own findings after a delay.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_mdm_waits_and_then_believes_silence() {
+async fn a_single_mdm_acts_on_a_mass_failure_after_a_delay() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let sds = [FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await];
-    sds[1].sees(|map| map.sds.len() == 2 && map.sds.values().all(|sds| sds.alive)).await;
-    sds.iter().for_each(|sds| sds.says.send_modify(|says| says.silent = true));
-    sds[1].sees(|map| map.sds.values().all(|sds| !sds.alive)).await;
+    sds[1].wait_for_map(|map| map.sds.len() == 2 && map.sds.values().all(|sds| sds.alive)).await;
+    sds.iter().for_each(|sds| sds.behavior.send_modify(|says| says.silent = true));
+    sds[1].wait_for_map(|map| map.sds.values().all(|sds| !sds.alive)).await;
     assert!(events(&cluster, "", "warning").await.iter().any(|event| event.kind == "eviction.hold"));
     cluster.stop().await;
 }

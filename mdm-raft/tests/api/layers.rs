@@ -7,7 +7,7 @@ use pflex_mdm::{backup::BackupReader, state::State};
 use super::{backup::back_up, cluster::Cluster, sds::FakeSds};
 
 /// Returns whether the server's layer support is recorded, by reading a backup.
-async fn follows(cluster: &Cluster, sds: &str) -> bool {
+async fn has_layer_support(cluster: &Cluster, sds: &str) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     back_up(cluster, &path).await;
@@ -18,28 +18,28 @@ async fn follows(cluster: &Cluster, sds: &str) -> bool {
     }
     let state = State::load(rows.into_iter()).unwrap();
     let registered = state.sds_by_name(sds).and_then(|sds| sds.registration.as_ref());
-    registered.expect("it has registered").follows_layers
+    registered.expect("it has registered").supports_layers
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_does_not_answer_may_be_of_a_build_that_would_forget() {
+async fn layer_support_is_not_recorded_while_a_member_is_unreachable() {
     let cluster = Cluster::start(3).await;
     let _one = FakeSds::create(&cluster, 1).await;
-    assert!(follows(&cluster, "s1").await);
-    let mut away = cluster.take(3);
+    assert!(has_layer_support(&cluster, "s1").await);
+    let mut away = cluster.take_member(3);
     away.stop().await;
     let two = FakeSds::create(&cluster, 2).await;
-    assert!(!follows(&cluster, "s2").await);
+    assert!(!has_layer_support(&cluster, "s2").await);
     // The MDM returns, and the server restarts.
     away.start();
-    two.die();
+    two.kill();
     let noted = async {
         for incarnation in 2.. {
             let again = FakeSds::start(&cluster, 2, incarnation).await;
-            if follows(&cluster, "s2").await {
+            if has_layer_support(&cluster, "s2").await {
                 break;
             }
-            again.die();
+            again.kill();
         }
     };
     tokio::time::timeout(Duration::from_secs(30), noted).await.unwrap();

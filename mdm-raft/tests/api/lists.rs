@@ -3,7 +3,7 @@
 use pflex_proto::pb::{ListRequest, lists_client::ListsClient};
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
@@ -15,7 +15,7 @@ async fn volumes_are_streamed_and_the_stream_ends() {
     let created = [cluster.create_volume("a", GIB).await.unwrap(), cluster.create_volume("b", GIB).await.unwrap()];
     let pages = cluster
         .client
-        .read(PATIENCE, |connection| async move { ListsClient::new(connection).volumes(ListRequest::default()).await });
+        .read(TIMEOUT, |connection| async move { ListsClient::new(connection).volumes(ListRequest::default()).await });
     let mut pages = pages.await.unwrap();
     assert_eq!(pages.message().await.unwrap().unwrap().volumes, created);
     assert_eq!(pages.message().await.unwrap(), None);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use pflex_proto::pb::{Member, PgId, PgProposal, ReconfigureRequest, placement_client::PlacementClient};
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
-async fn three(members: u64) -> (Cluster, [FakeSds; 3]) {
+async fn three_servers(members: u64) -> (Cluster, [FakeSds; 3]) {
     let cluster = Cluster::start(members).await;
     cluster.create_pool("p", 8).await;
     let sds =
@@ -19,12 +19,12 @@ async fn three(members: u64) -> (Cluster, [FakeSds; 3]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_process_is_proven_dead_and_joins_again_as_a_new_life() {
-    let (cluster, [one, two, _three]) = three(3).await;
+async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
+    let (cluster, [one, two, _three]) = three_servers(3).await;
     let (dead, stamp) = (one.id, *two.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap());
     let killed = Instant::now();
-    one.die();
-    let map = two.sees(|map| map.sds.values().any(|sds| sds.id.get() == dead && !sds.alive)).await;
+    one.kill();
+    let map = two.wait_for_map(|map| map.sds.values().any(|sds| sds.id.get() == dead && !sds.alive)).await;
     let took = killed.elapsed();
     assert!(took < Duration::from_millis(2_500), "the port refused, yet it took {took:?}");
     assert!(map.pgs.values().all(|pg| pg.primary.is_some() && pg.in_sync.iter().all(|m| m.sds.get() != dead)));
@@ -33,7 +33,7 @@ async fn a_dead_process_is_proven_dead_and_joins_again_as_a_new_life() {
 
     // The server returns, and the primary of one of its PGs adds its replica back to the in-sync set.
     let one = FakeSds::start(&cluster, 1, 2).await;
-    let map = two.sees(|map| map.sds.values().all(|sds| sds.alive)).await;
+    let map = two.wait_for_map(|map| map.sds.values().all(|sds| sds.alive)).await;
     let pg = map
         .pgs
         .values()
@@ -53,14 +53,14 @@ async fn a_dead_process_is_proven_dead_and_joins_again_as_a_new_life() {
     };
     let (process_id, sds_id) = (two.process.clone(), two.id);
     let message = ReconfigureRequest { request: None, sds_id, process_id, proposals: vec![proposal] };
-    let reply = cluster.client.read(PATIENCE, |connection| {
+    let reply = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { PlacementClient::new(connection).reconfigure(message).await }
     });
     let results = reply.await.unwrap().results;
     assert!(results[0].accepted, "{}", results[0].why);
     let (id, epoch) = (pg.pg, pg.epoch);
-    two.sees(|map| map.pgs[&id].in_sync.len() == 2 && map.pgs[&id].epoch > epoch).await;
+    two.wait_for_map(|map| map.pgs[&id].in_sync.len() == 2 && map.pgs[&id].epoch > epoch).await;
     cluster.stop().await;
 }
 
@@ -69,36 +69,38 @@ fn member(device_id: u32, sds_id: u32, incarnation: u64) -> Member {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silence_is_believed_after_three_seconds_and_the_same_process_returns() {
-    let (cluster, [one, two, _three]) = three(1).await;
-    two.sees(|map| map.sds.len() == 3 && map.sds.values().all(|sds| sds.alive)).await;
+async fn heartbeats_time_out_after_three_seconds_and_the_same_process_returns() {
+    let (cluster, [one, two, _three]) = three_servers(1).await;
+    two.wait_for_map(|map| map.sds.len() == 3 && map.sds.values().all(|sds| sds.alive)).await;
     let silent = Instant::now();
-    one.says.send_modify(|says| says.silent = true);
-    two.sees(|map| map.sds.values().any(|sds| sds.id.get() == one.id && !sds.alive)).await;
+    one.behavior.send_modify(|says| says.silent = true);
+    two.wait_for_map(|map| map.sds.values().any(|sds| sds.id.get() == one.id && !sds.alive)).await;
     let took = silent.elapsed();
     assert!(took > Duration::from_millis(2_500), "a connection that stands proves nothing: {took:?}");
-    one.says.send_modify(|says| says.silent = false);
-    two.sees(|map| map.sds.values().all(|sds| sds.alive)).await;
+    one.behavior.send_modify(|says| says.silent = false);
+    two.wait_for_map(|map| map.sds.values().all(|sds| sds.alive)).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_device_leaves_and_its_sds_stays() {
-    let (cluster, [one, two, _three]) = three(1).await;
-    one.says.send_modify(|says| says.device_failed = true);
+    let (cluster, [one, two, _three]) = three_servers(1).await;
+    one.behavior.send_modify(|says| says.device_failed = true);
     let map = two
-        .sees(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.iter().all(|m| m.sds.get() != one.id)))
+        .wait_for_map(|map| {
+            !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.iter().all(|m| m.sds.get() != one.id))
+        })
         .await;
     assert!(map.sds.values().all(|sds| sds.alive));
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_takes_nobody_for_lost() {
-    let (cluster, [one, _two, _three]) = three(3).await;
+async fn a_new_leader_declares_no_server_down() {
+    let (cluster, [one, _two, _three]) = three_servers(3).await;
     let epochs = |map: &pflex_common::map::ClusterMap| map.pgs.values().map(|pg| pg.epoch).max();
     // Wait for the volume, which was created after all placement: an older map may predate the third server.
-    let before = epochs(&*one.sees(|map| map.volumes.len() == 1).await);
+    let before = epochs(&*one.wait_for_map(|map| map.volumes.len() == 1).await);
     let term = one.stamp.clone().wait_for(|stamp| stamp.1 > 0).await.unwrap().1;
     cluster.stop_leader().await;
     // Wait well past the new leader's grace period, by when a wrong failure verdict would have been made.
@@ -108,6 +110,6 @@ async fn a_new_leader_takes_nobody_for_lost() {
         stamp.changed().await.unwrap();
     }
     assert!(stamp.borrow().1 > term, "another leader stamps now");
-    assert_eq!(epochs(&*one.sees(|_| true).await), before, "no group was moved");
+    assert_eq!(epochs(&*one.wait_for_map(|_| true).await), before, "no group was moved");
     cluster.stop().await;
 }

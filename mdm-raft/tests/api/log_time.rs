@@ -9,7 +9,7 @@ use pflex_proto::pb::{
 };
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
@@ -17,7 +17,7 @@ use crate::{
 const OUTAGE_MS: u64 = 600_000;
 
 async fn issue(cluster: &Cluster, sdc: u32, volume: u64) -> Result<IssueTokensReply, MdmError> {
-    let issued = cluster.client.write(PATIENCE, |connection, request| async move {
+    let issued = cluster.client.write(TIMEOUT, |connection, request| async move {
         let message = IssueTokensRequest {
             request: Some(request),
             sdc_id: sdc,
@@ -40,7 +40,7 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
     let volume = cluster.create_volume("v", GIB).await.unwrap().id;
     let sdc = cluster.create_sdc("c").await;
     cluster.map_volume("v", "c").await;
-    let registered = cluster.client.read(PATIENCE, |connection| async move {
+    let registered = cluster.client.read(TIMEOUT, |connection| async move {
         let message = RegisterRequest {
             kind: ComponentKind::Sdc.into(),
             name: "c".into(),
@@ -53,7 +53,7 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
 
     let mut stamp = one.stamp.clone();
     let ahead = stamp.wait_for(|stamp| stamp.0 > 0).await.unwrap().0 + OUTAGE_MS;
-    one.says.send_modify(|says| says.log_time_ms = ahead);
+    one.behavior.send_modify(|says| says.log_time_ms = ahead);
     let caught_up = tokio::time::timeout(Duration::from_secs(20), stamp.wait_for(|stamp| stamp.0 >= ahead)).await;
     caught_up.expect("a beat is answered with a time that is not behind it").unwrap();
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
@@ -61,12 +61,12 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
 
     // The new log time survives a leader change, because a log entry has replicated it.
     cluster.stop_leader().await;
-    one.says.send_modify(|says| says.log_time_ms = 0);
+    one.behavior.send_modify(|says| says.log_time_ms = 0);
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead);
 
     // An implausibly large log time is ignored.
-    one.says.send_modify(|says| says.log_time_ms = u64::MAX);
+    one.behavior.send_modify(|says| says.log_time_ms = u64::MAX);
     stamp.changed().await.unwrap();
     stamp.changed().await.unwrap();
     assert!(stamp.borrow_and_update().0 < ahead + OUTAGE_MS);

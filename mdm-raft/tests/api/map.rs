@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watchers_get_a_map_then_each_change_and_go_on_where_they_were() {
+async fn watchers_get_a_full_map_then_each_change_and_can_resume() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
     let api = cluster.members.lock().unwrap()[0].api();
@@ -59,16 +59,16 @@ async fn an_sds_sees_changes_whoever_leads() {
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let _two = FakeSds::create(&cluster, 2).await;
-    one.sees(|map| map.pgs.len() == 8).await;
+    one.wait_for_map(|map| map.pgs.len() == 8).await;
     cluster.stop_leader().await;
     cluster.create_volume("v", GIB).await.unwrap();
-    let map = one.sees(|map| map.volume_named("v").is_some()).await;
+    let map = one.wait_for_map(|map| map.volume_named("v").is_some()).await;
     assert!(map.pgs.values().all(|pg| pg.in_sync.len() == 2), "nobody was taken for lost because a leader went");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_ends_where_no_quorum_is_heard_of_and_not_before() {
+async fn a_watch_ends_only_when_its_member_loses_quorum_contact() {
     let cluster = Cluster::start(3).await;
     let leader = usize::try_from(cluster.status().await.leader).unwrap() - 1;
     let mut streams = Vec::new();

@@ -24,13 +24,13 @@ use pflex_proto::{
     status::Reason,
 };
 
-use super::cluster::{Cluster, PATIENCE};
+use super::cluster::{Cluster, TIMEOUT};
 
 impl Cluster {
     pub(crate) async fn add(&self, id: u64, api: &Endpoint) -> Result<(), MdmError> {
         let request = AddNodeRequest { id, api_address: api.to_string(), raft_address: String::new() };
-        self.to_the_end(async || {
-            let call = self.client.read(PATIENCE, |connection| {
+        self.repeat_until_done(async || {
+            let call = self.client.read(TIMEOUT, |connection| {
                 let request = request.clone();
                 async move { ClusterClient::new(connection).add_node(request).await }
             });
@@ -40,8 +40,8 @@ impl Cluster {
     }
 
     pub(crate) async fn remove(&self, id: u64, force: bool) -> Result<(), MdmError> {
-        self.to_the_end(async || {
-            let call = self.client.read(PATIENCE, |connection| async move {
+        self.repeat_until_done(async || {
+            let call = self.client.read(TIMEOUT, |connection| async move {
                 ClusterClient::new(connection).remove_node(RemoveNodeRequest { id, force }).await
             });
             call.await
@@ -52,8 +52,8 @@ impl Cluster {
     pub(crate) async fn replace(&self, old: u64, id: u64, api: &Endpoint) -> Result<(), MdmError> {
         let new = AddNodeRequest { id, api_address: api.to_string(), raft_address: String::new() };
         let request = ReplaceNodeRequest { old, new: Some(new) };
-        self.to_the_end(async || {
-            let call = self.client.read(PATIENCE, |connection| {
+        self.repeat_until_done(async || {
+            let call = self.client.read(TIMEOUT, |connection| {
                 let request = request.clone();
                 async move { ClusterClient::new(connection).replace_node(request).await }
             });
@@ -62,7 +62,10 @@ impl Cluster {
         .await
     }
 
-    async fn to_the_end(&self, call: impl AsyncFn() -> Result<ChangeMembersReply, MdmError>) -> Result<(), MdmError> {
+    async fn repeat_until_done(
+        &self,
+        call: impl AsyncFn() -> Result<ChangeMembersReply, MdmError>,
+    ) -> Result<(), MdmError> {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             let reply = call().await?;
@@ -81,7 +84,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_not_added_again_where_it_is_not() {
+async fn a_member_cannot_be_added_again_at_another_address() {
     let cluster = Cluster::start(3).await;
     let members = cluster.status().await.members;
     let api = |id: u64| members.iter().find(|member| member.id == id).unwrap().addresses.clone().unwrap().api;
@@ -114,7 +117,7 @@ impl Writer {
                     }
                     let began = Instant::now();
                     let name = format!("w{number}");
-                    cluster.create_volume_like(&name).await.unwrap();
+                    cluster.small_write(&name).await.unwrap();
                     longest = longest.max(began.elapsed());
                     written.fetch_add(1, Ordering::Relaxed);
                 }
@@ -133,9 +136,9 @@ impl Writer {
 
 impl Cluster {
     /// Makes a small write: opens an unused session, which expires by itself.
-    async fn create_volume_like(&self, name: &str) -> Result<(), MdmError> {
+    async fn small_write(&self, name: &str) -> Result<(), MdmError> {
         use pflex_proto::pb::{OpenClientRequest, sessions_client::SessionsClient};
-        let opened = self.client.read(PATIENCE, |connection| {
+        let opened = self.client.read(TIMEOUT, |connection| {
             let request = OpenClientRequest { name: name.to_owned() };
             async move { SessionsClient::new(connection).open_client(request).await }
         });
@@ -176,18 +179,18 @@ async fn three_become_five_and_three_again_while_a_client_writes() {
 async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
     let cluster = Cluster::start(3).await;
     let lost = cluster.status().await.leader % 3 + 1;
-    cluster.take(lost).stop().await;
+    cluster.take_member(lost).stop().await;
 
     // An MDM with a recreated directory and the old id is refused at startup.
-    let error = cluster.join_in_vain(lost).await;
+    let error = cluster.join_error(lost).await;
     assert!(matches!(error, DaemonError::IdTaken { .. }), "{error}");
 
     // An MDM that cannot reach the cluster at startup does start, but the leader refuses its unknown store.
-    let stranger = cluster.join_blindly(lost);
+    let stranger = cluster.join_without_peers(lost);
     until_it_answers(&stranger).await;
     let refused = cluster.add(lost, &stranger).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::AlreadyExists), "{refused}");
-    cluster.take(lost).stop().await;
+    cluster.take_member(lost).stop().await;
 
     let api = cluster.join(4);
     until_it_answers(&api).await;
@@ -201,13 +204,13 @@ async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_removed_is_told_and_disturbs_nobody() {
+async fn a_removed_member_is_notified_and_does_not_disrupt_the_cluster() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
     let gone = leader % 3 + 1;
     cluster.remove(gone, false).await.unwrap();
     let term = cluster.status().await.term;
-    let removed = cluster.take(gone);
+    let removed = cluster.take_member(gone);
     let mut client = ClusterClient::new(removed.api().channel(&TlsContext::plaintext()));
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -232,7 +235,7 @@ async fn who_was_removed_is_told_and_disturbs_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_refused_and_changes_nothing() {
+async fn invalid_membership_changes_are_refused_and_change_nothing() {
     let cluster = Cluster::start(3).await;
     let nobody = Endpoint::new("127.0.0.1", 1);
     let reason = |outcome: Result<(), MdmError>| outcome.unwrap_err().reason().unwrap();
@@ -252,7 +255,7 @@ async fn what_cannot_be_is_refused_and_changes_nothing() {
     // With one of three down, removing another would leave two members and no quorum.
     let leader = cluster.status().await.leader;
     let (down, up) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    cluster.take(down).stop().await;
+    cluster.take_member(down).stop().await;
     assert_eq!(reason(cluster.remove(up, false).await), Reason::Precondition);
     assert_eq!(cluster.voters().await, [1, 2, 3].into());
     cluster.remove(down, false).await.unwrap();
@@ -270,7 +273,7 @@ async fn clients_follow_the_members() {
         let api = cluster.join(id);
         until_it_answers(&api).await;
         cluster.replace(id - 3, id, &api).await.unwrap();
-        cluster.take(id - 3).stop().await;
+        cluster.take_member(id - 3).stop().await;
     }
     let deadline = Instant::now() + Duration::from_secs(20);
     while cluster.client.members().iter().any(|member| configured.contains(member)) {
@@ -332,12 +335,12 @@ async fn an_id_belongs_to_one_store_for_ever() {
     let leader = cluster.status().await.leader;
     let gone = leader % 3 + 1;
     cluster.remove(gone, false).await.unwrap();
-    let kept = cluster.take(gone);
+    let kept = cluster.take_member(gone);
     // A different store cannot use the id of a removed member.
     let stranger = cluster.join(gone);
     until_it_answers(&stranger).await;
     assert_eq!(cluster.add(gone, &stranger).await.unwrap_err().reason(), Some(Reason::AlreadyExists));
-    cluster.take(gone).stop().await;
+    cluster.take_member(gone).stop().await;
     // The original store can rejoin under that id.
     cluster.add(gone, &kept.api()).await.unwrap();
     assert_eq!(cluster.voters().await, [1, 2, 3].into());

@@ -13,7 +13,7 @@ use pflex_proto::{
 use tonic::Code;
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
@@ -22,7 +22,7 @@ async fn commands_survive_the_leader_and_are_executed_once() {
     let cluster = Cluster::start(3).await;
     let session = cluster
         .client
-        .read(PATIENCE, |connection| async move {
+        .read(TIMEOUT, |connection| async move {
             SessionsClient::new(connection).open_client(OpenClientRequest { name: "by hand".into() }).await
         })
         .await
@@ -30,7 +30,7 @@ async fn commands_survive_the_leader_and_are_executed_once() {
     let request = RequestId { client_id: session.client_id, sequence: 1, low_water: 1 };
     let create = |name: &str| CreateDomainRequest { request: Some(request), name: name.into(), if_not_exists: false };
     let send = |message: CreateDomainRequest| {
-        cluster.client.read(PATIENCE, move |connection| {
+        cluster.client.read(TIMEOUT, move |connection| {
             let message = message.clone();
             async move { AdminClient::new(connection).create_domain(message).await }
         })
@@ -50,7 +50,7 @@ async fn commands_survive_the_leader_and_are_executed_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_and_strangers_are_told_so() {
+async fn followers_redirect_and_foreign_callers_are_rejected() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
     let apis: Vec<_> = cluster.members.lock().unwrap().iter().map(|member| member.api()).collect();
@@ -94,7 +94,7 @@ async fn bad_requests_get_one_clear_line() {
 
     let unnumbered = cluster
         .client
-        .read(PATIENCE, |connection| async move {
+        .read(TIMEOUT, |connection| async move {
             AdminClient::new(connection).create_volume(CreateVolumeRequest::default()).await
         })
         .await
@@ -102,7 +102,7 @@ async fn bad_requests_get_one_clear_line() {
     assert_eq!(unnumbered.reason(), Some(Reason::Invalid), "what changes things names a session");
     let nobody = cluster
         .client
-        .read(PATIENCE, |connection| async move {
+        .read(TIMEOUT, |connection| async move {
             let request = ListRequest { name: "nobody".into(), ..Default::default() };
             AdminClient::new(connection).list_volumes(request).await
         })
@@ -127,7 +127,7 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
         process_id: vec![5; 16],
         ..Default::default()
     };
-    let registered = cluster.client.read(PATIENCE, |connection| {
+    let registered = cluster.client.read(TIMEOUT, |connection| {
         let register = register.clone();
         async move { DiscoveryClient::new(connection).register(register).await }
     });
@@ -135,7 +135,7 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
 
     let issued = cluster
         .client
-        .write(PATIENCE, |connection, request| async move {
+        .write(TIMEOUT, |connection, request| async move {
             let message = IssueTokensRequest {
                 request: Some(request),
                 sdc_id,
@@ -152,7 +152,7 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
 
     let keys = |process_id: Vec<u8>| {
         let message = KeysRequest { sds_id: sds.id, process_id };
-        cluster.client.read(PATIENCE, move |connection| {
+        cluster.client.read(TIMEOUT, move |connection| {
             let message = message.clone();
             async move { TokensClient::new(connection).keys(message).await }
         })
@@ -167,7 +167,7 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
     assert_eq!(token.expires.get() - token.issued.get(), 60_000);
 
     // A client without encryption support would write plain text into an encrypted volume.
-    let encrypted = cluster.client.write(PATIENCE, |connection, request| async move {
+    let encrypted = cluster.client.write(TIMEOUT, |connection, request| async move {
         let name = "payroll".to_owned();
         let wrapped_key = vec![7; 92];
         let message =
@@ -177,7 +177,7 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
     let volume_ids = vec![encrypted.await.unwrap().id, volume.id];
     cluster.map_volume("payroll", "c").await;
     for (encrypts, tokens) in [(false, 1), (true, 2)] {
-        let issued = cluster.client.write(PATIENCE, |connection, request| {
+        let issued = cluster.client.write(TIMEOUT, |connection, request| {
             let (request, process_id, volume_ids) = (Some(request), vec![5; 16], volume_ids.clone());
             let message = IssueTokensRequest { request, sdc_id, process_id, volume_ids, plans: Vec::new(), encrypts };
             async move { TokensClient::new(connection).issue(message).await }

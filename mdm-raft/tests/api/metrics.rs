@@ -26,12 +26,12 @@ async fn until(name: &str, labels: &[&str], wanted: f64) {
 
 /// Other tests' clusters may share this process, so exact values are asserted only for this test's own pool.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_speaks_of_the_cluster_whoever_leads() {
+async fn only_the_leader_exports_cluster_metrics() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("measured", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let _two = FakeSds::create(&cluster, 2).await;
-    one.sees(|map| map.pgs.len() == 8).await;
+    one.wait_for_map(|map| map.pgs.len() == 8).await;
     cluster.create_volume("v", GIB).await.unwrap();
 
     until("pflex.pool.group.count", &["measured", "active"], 8.0).await;

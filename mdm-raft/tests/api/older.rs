@@ -8,7 +8,7 @@ use std::{
 
 use pflex_common::{
     map,
-    mdm::{MdmClient, MdmError, Patience},
+    mdm::{CallTimeouts, MdmClient, MdmError},
     net::TlsContext,
     shutdown::Shutdown,
 };
@@ -51,7 +51,7 @@ fn copy_running(from: &Path, to: &Path) {
 }
 
 /// Stops all members and runs `change` on each one's directory.
-async fn stopped(cluster: &Cluster, change: impl Fn(&Path)) {
+async fn while_stopped(cluster: &Cluster, change: impl Fn(&Path)) {
     let mut members = std::mem::take(&mut *cluster.members.lock().unwrap());
     for member in &mut members {
         member.stop().await;
@@ -65,20 +65,21 @@ async fn stopped(cluster: &Cluster, change: impl Fn(&Path)) {
 
 /// Returns an MDM client that identifies as a storage server and persists its state in `dir`.
 fn server(cluster: &Cluster, dir: &Path) -> MdmClient {
-    let client = MdmClient::with_memory("sds s1", cluster.client.members(), dir.join("mdms"), &TlsContext::plaintext());
+    let client =
+        MdmClient::with_members_file("sds s1", cluster.client.members(), dir.join("mdms"), &TlsContext::plaintext());
     client.set_cluster(cluster.id);
     client
 }
 
-async fn asked(client: &MdmClient) -> Result<ClusterStatus, MdmError> {
-    let patience = Patience::within(Duration::from_secs(3));
+async fn query_status(client: &MdmClient) -> Result<ClusterStatus, MdmError> {
+    let patience = CallTimeouts::within(Duration::from_secs(3));
     let call =
         |connection| async move { ClusterClient::new(connection).status(ClusterStatusRequest { stale: false }).await };
     client.read(patience, call).await
 }
 
 /// Waits until the server has persisted that it saw `revision`.
-async fn until_followed(dir: &Path, revision: u64) {
+async fn wait_for_persisted_revision(dir: &Path, revision: u64) {
     let followed = || {
         let line = fs::read_to_string(dir.join("followed")).unwrap_or_default();
         line.split('.').nth(1).and_then(|revision| revision.parse::<u64>().ok()).unwrap_or(0)
@@ -89,20 +90,20 @@ async fn until_followed(dir: &Path, revision: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_followed_the_cluster_further_refuses_older_mdms_until_the_right_ones_are_back() {
+async fn callers_with_newer_history_reject_rolled_back_mdms_until_the_files_are_restored() {
     let cluster = Cluster::start(3).await;
     let dir = tempfile::tempdir().unwrap();
-    stopped(&cluster, |files| copy(files, &files.with_extension("old"))).await;
+    while_stopped(&cluster, |files| copy(files, &files.with_extension("old"))).await;
 
     cluster.create_domain("newer").await.unwrap();
     let newest = cluster.status().await.revision;
     let (following, client) = (Shutdown::new(), server(&cluster, dir.path()));
     let watcher = map::watch(client, ComponentKind::Sds, 1, following.clone());
-    until_followed(dir.path(), newest).await;
+    wait_for_persisted_revision(dir.path(), newest).await;
     following.cancel();
     drop(watcher);
 
-    stopped(&cluster, |files| {
+    while_stopped(&cluster, |files| {
         fs::rename(files, files.with_extension("right")).unwrap();
         fs::rename(files.with_extension("old"), files).unwrap();
     })
@@ -115,7 +116,9 @@ async fn whoever_followed_the_cluster_further_refuses_older_mdms_until_the_right
         }
     }
     let later = server(&cluster, dir.path());
-    let MdmError::NoLeader { last: Some(last), .. } = asked(&later).await.unwrap_err() else { panic!("another error") };
+    let MdmError::NoLeader { last: Some(last), .. } = query_status(&later).await.unwrap_err() else {
+        panic!("another error")
+    };
     assert_eq!(status::reason(&last), Some(Reason::OlderHistory), "{last}");
     assert!(last.message().contains("sds s1") && last.message().contains("cluster restore"), "{last}");
     let status = cluster.status().await;
@@ -124,16 +127,16 @@ async fn whoever_followed_the_cluster_further_refuses_older_mdms_until_the_right
     assert_eq!((status.health.as_str(), why(&status).unwrap().severity.as_str()), ("critical", "critical"));
     let following = Shutdown::new();
     let watcher = map::watch(later.clone(), ComponentKind::Sds, 1, following.clone());
-    assert!(asked(&later).await.is_err());
+    assert!(query_status(&later).await.is_err());
     assert!(watcher.borrow().is_none(), "no member shows it an older map");
 
-    stopped(&cluster, |files| {
+    while_stopped(&cluster, |files| {
         fs::remove_dir_all(files).unwrap();
         fs::rename(files.with_extension("right"), files).unwrap();
     })
     .await;
     let status = loop {
-        if let Ok(status) = asked(&later).await {
+        if let Ok(status) = query_status(&later).await {
             break status;
         }
     };
@@ -147,17 +150,17 @@ async fn whoever_followed_the_cluster_further_refuses_older_mdms_until_the_right
 /// Rolled-back members keep appending, so for a moment their log has an entry at the index that a server has seen, not
 /// yet applied. It must not be mistaken for the original entry, even if both histories end in the same leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
+async fn rolled_back_mdms_serve_no_server_at_any_point_of_startup() {
     let cluster = Cluster::start(3).await;
     let dir = tempfile::tempdir().unwrap();
-    let mut older = [1, 2, 3].map(|id| cluster.take(id));
+    let mut older = [1, 2, 3].map(|id| cluster.take_member(id));
     for member in &older {
         copy_running(&member.file.data_dir, &member.file.data_dir.with_extension("old"));
     }
     cluster.create_domain("newer").await.unwrap();
     let (following, client) = (Shutdown::new(), server(&cluster, dir.path()));
     let watcher = map::watch(client, ComponentKind::Sds, 1, following.clone());
-    until_followed(dir.path(), cluster.status().await.revision).await;
+    wait_for_persisted_revision(dir.path(), cluster.status().await.revision).await;
     following.cancel();
     drop(watcher);
 
@@ -170,7 +173,7 @@ async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
     }
     let over = Shutdown::new();
     let askers = older.each_ref().map(|member| {
-        let asker = MdmClient::with_memory(
+        let asker = MdmClient::with_members_file(
             "sds s1",
             vec![member.api()],
             dir.path().join("mdms-of-one"),
@@ -181,7 +184,7 @@ async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
         tokio::spawn(async move {
             let mut refused = 0;
             while !over.is_cancelled() {
-                match stale(&asker).await {
+                match stale_status(&asker).await {
                     Ok(status) => panic!("served at revision {}", status.revision),
                     Err(error) => refused += usize::from(status::reason(&error) == Some(Reason::OlderHistory)),
                 }
@@ -207,7 +210,7 @@ async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
 /// Two members form a majority, but neither has the committed entries: one was stopped and the other rolled back. Only
 /// the servers have seen those entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_followed() {
+async fn a_rolled_back_member_elects_no_leader_that_lacks_committed_entries() {
     let cluster = Cluster::start(3).await;
     let dir = tempfile::tempdir().unwrap();
     let sds = FakeSds::create(&cluster, 1).await;
@@ -220,7 +223,7 @@ async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_f
     cluster.create_domain("newer").await.unwrap();
     let (following, server) = (Shutdown::new(), server(&cluster, dir.path()));
     let watcher = map::watch(server, ComponentKind::Sds, sds.id, following.clone());
-    until_followed(dir.path(), cluster.status().await.revision).await;
+    wait_for_persisted_revision(dir.path(), cluster.status().await.revision).await;
     members[0].stop().await;
     members[1].stop().await;
     fs::remove_dir_all(&members[0].file.data_dir).unwrap();
@@ -231,7 +234,7 @@ async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_f
     for member in [&members[0], &members[2]] {
         let alone = MdmClient::new("operator", vec![member.api()], &TlsContext::plaintext());
         let knows = |status: ClusterStatus| status.reasons.iter().any(|reason| reason.why.contains("log entry"));
-        while !stale(&alone).await.is_ok_and(knows) {
+        while !stale_status(&alone).await.is_ok_and(knows) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -248,23 +251,23 @@ async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_f
 
 /// The follower's host is rolled back while the leader keeps running and relies on its earlier acknowledgements.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_with_older_files_is_filled_again_by_the_leader_that_it_had() {
+async fn a_rolled_back_follower_catches_up_from_the_same_leader() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
-    let (mut back, mut off) = (cluster.take(leader % 3 + 1), cluster.take((leader + 1) % 3 + 1));
+    let (mut back, mut off) = (cluster.take_member(leader % 3 + 1), cluster.take_member((leader + 1) % 3 + 1));
     back.stop().await;
     copy(&back.file.data_dir, &back.file.data_dir.with_extension("old"));
     back.start();
     cluster.create_domain("newer").await.unwrap();
     let newest = cluster.status().await.revision;
     let alone = MdmClient::new("operator", vec![back.api()], &TlsContext::plaintext());
-    until_it_has(&alone, newest).await;
+    wait_for_revision(&alone, newest).await;
 
     back.stop().await;
     fs::remove_dir_all(&back.file.data_dir).unwrap();
     fs::rename(back.file.data_dir.with_extension("old"), &back.file.data_dir).unwrap();
     back.start();
-    until_it_has(&alone, newest).await;
+    wait_for_revision(&alone, newest).await;
     off.stop().await;
     cluster.create_domain("newest").await.unwrap();
     let taken = cluster.create_domain("newer").await.unwrap_err();
@@ -275,10 +278,10 @@ async fn a_follower_with_older_files_is_filled_again_by_the_leader_that_it_had()
 
 /// According to its outdated files, the MDM is the only member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_mdm_with_files_of_when_it_was_the_only_one_does_not_lead_by_itself() {
+async fn an_mdm_rolled_back_to_a_single_member_cluster_does_not_lead_alone() {
     let cluster = Cluster::start(1).await;
     FakeSds::create(&cluster, 1).await;
-    stopped(&cluster, |files| copy(files, &files.with_extension("old"))).await;
+    while_stopped(&cluster, |files| copy(files, &files.with_extension("old"))).await;
     for id in [2, 3] {
         let api = cluster.join(id);
         until_it_answers(&api).await;
@@ -287,27 +290,27 @@ async fn an_mdm_with_files_of_when_it_was_the_only_one_does_not_lead_by_itself()
     cluster.create_domain("newer").await.unwrap();
     let newest = cluster.status().await.revision;
 
-    let mut first = cluster.take(1);
+    let mut first = cluster.take_member(1);
     first.stop().await;
     fs::remove_dir_all(&first.file.data_dir).unwrap();
     fs::rename(first.file.data_dir.with_extension("old"), &first.file.data_dir).unwrap();
     first.start();
     let alone = MdmClient::new("operator", vec![first.api()], &TlsContext::plaintext());
-    until_it_has(&alone, newest).await;
+    wait_for_revision(&alone, newest).await;
     let taken = cluster.create_domain("newer").await.unwrap_err();
     assert_eq!(taken.reason(), Some(Reason::AlreadyExists), "what was acknowledged is there: {taken}");
     first.stop().await;
     cluster.stop().await;
 }
 
-async fn until_it_has(member: &MdmClient, revision: u64) {
-    while !stale(member).await.is_ok_and(|status| status.revision >= revision) {
+async fn wait_for_revision(member: &MdmClient, revision: u64) {
+    while !stale_status(member).await.is_ok_and(|status| status.revision >= revision) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Returns the contacted member's own, possibly stale, status.
-async fn stale(client: &MdmClient) -> Result<ClusterStatus, tonic::Status> {
+async fn stale_status(client: &MdmClient) -> Result<ClusterStatus, tonic::Status> {
     let (_, connection) = client.any_member();
     let answer = ClusterClient::new(connection).status(ClusterStatusRequest { stale: true }).await?;
     Ok(answer.into_inner())

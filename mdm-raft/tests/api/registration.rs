@@ -11,7 +11,7 @@ use pflex_proto::{
 use uuid::Uuid;
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     sds::FakeSds,
 };
 
@@ -29,7 +29,7 @@ async fn register(
         introduce,
         ..Default::default()
     };
-    let registered = cluster.client.read(PATIENCE, |connection| {
+    let registered = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { DiscoveryClient::new(connection).register(message).await }
     });
@@ -68,7 +68,7 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let two = FakeSds::create(&cluster, 2).await;
-    one.sees(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
+    one.wait_for_map(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
     one.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap();
     // While a server is active its name cannot be reused: a clone of its machine would replace it with older data.
     for introduce in [true, false] {
@@ -81,9 +81,9 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
         );
     }
     let id = one.id;
-    assert!(two.sees(|map| map.sds.len() == 2).await.sds.values().all(|sds| sds.alive));
-    one.die();
-    let seen = two.sees(|map| map.sds.values().any(|sds| !sds.alive)).await.revision.get();
+    assert!(two.wait_for_map(|map| map.sds.len() == 2).await.sds.values().all(|sds| sds.alive));
+    one.kill();
+    let seen = two.wait_for_map(|map| map.sds.values().any(|sds| !sds.alive)).await.revision.get();
     let before = map_of(&cluster, seen).await;
 
     let me = register(&cluster, ComponentKind::Sds, "s1", true).await.unwrap();
@@ -108,7 +108,7 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_process_of_an_sdc_is_told_a_higher_count() {
+async fn each_process_of_an_sdc_gets_a_higher_count() {
     let cluster = Cluster::start(1).await;
     cluster.create_sdc("c").await;
     for count in 1..=3 {

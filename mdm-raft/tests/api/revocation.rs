@@ -6,12 +6,12 @@ use pflex_proto::pb::{
 };
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
 async fn unmap(cluster: &Cluster) -> MappingReply {
-    let unmapped = cluster.client.write(PATIENCE, |connection, request| async move {
+    let unmapped = cluster.client.write(TIMEOUT, |connection, request| async move {
         let message = UnmapVolumeRequest { request: Some(request), volume: "v".into(), sdc: "c".into() };
         AdminClient::new(connection).unmap_volume(message).await
     });
@@ -19,7 +19,7 @@ async fn unmap(cluster: &Cluster) -> MappingReply {
 }
 
 async fn map(cluster: &Cluster, access: Access) -> MappingReply {
-    let mapped = cluster.client.write(PATIENCE, |connection, request| async move {
+    let mapped = cluster.client.write(TIMEOUT, |connection, request| async move {
         let access = access.into();
         let (volume, sdc) = ("v".into(), "c".into());
         let message = MapVolumeRequest { request: Some(request), volume, sdc, access, ..Default::default() };
@@ -37,15 +37,15 @@ async fn unmapping_waits_for_live_sdss_and_names_those_that_do_not_confirm() {
     cluster.create_volume("v", GIB).await.unwrap();
     cluster.create_sdc("c").await;
     let mapped = cluster.map_volume("v", "c").await;
-    one.sees(|map| map.volume_named("v").is_some()).await;
-    two.sees(|map| map.volume_named("v").is_some()).await;
+    one.wait_for_map(|map| map.volume_named("v").is_some()).await;
+    two.wait_for_map(|map| map.volume_named("v").is_some()).await;
 
     let reply = unmap(&cluster).await;
     assert_eq!((reply.pending_until_log_ms, reply.waiting_for.len()), (0, 0), "all confirmed");
     assert!(reply.volume.unwrap().epoch > mapped.epoch);
 
     let writer = map(&cluster, Access::ReadWrite).await;
-    two.says.send_modify(|says| says.stuck = true);
+    two.behavior.send_modify(|says| says.stuck = true);
     let reply = unmap(&cluster).await;
     assert_eq!(reply.waiting_for, ["s2"]);
     assert!(reply.pending_until_log_ms > reply.log_time_ms, "its tokens end by then at the latest");
@@ -55,7 +55,7 @@ async fn unmapping_waits_for_live_sdss_and_names_those_that_do_not_confirm() {
     let reader = map(&cluster, Access::ReadOnly).await;
     assert_eq!(reader.waiting_for, ["s2"], "it may still admit writes");
     assert!(reader.pending_until_log_ms > reader.log_time_ms);
-    two.says.send_modify(|says| says.stuck = false);
+    two.behavior.send_modify(|says| says.stuck = false);
     map(&cluster, Access::ReadWrite).await;
     let reader = map(&cluster, Access::ReadOnly).await;
     assert_eq!((reader.pending_until_log_ms, reader.waiting_for.len()), (0, 0), "all confirmed");
@@ -68,12 +68,12 @@ async fn unmapping_does_not_wait_for_a_server_without_devices() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let _servers = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
-    let created = cluster.client.write(PATIENCE, |connection, request| async move {
+    let created = cluster.client.write(TIMEOUT, |connection, request| async move {
         let message = CreateSdsRequest { request: Some(request), name: "diskless".into(), ..Default::default() };
         AdminClient::new(connection).create_sds(message).await
     });
     created.await.unwrap();
-    let registered = cluster.client.read(PATIENCE, |connection| async move {
+    let registered = cluster.client.read(TIMEOUT, |connection| async move {
         let (kind, name) = (ComponentKind::Sds.into(), "diskless".into());
         let addresses = Some(Default::default());
         let message = RegisterRequest { kind, name, process_id: vec![9; 16], addresses, ..Default::default() };

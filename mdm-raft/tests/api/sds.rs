@@ -20,10 +20,10 @@ use pflex_proto::{
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
-use crate::cluster::{Cluster, GIB, PATIENCE};
+use crate::cluster::{Cluster, GIB, TIMEOUT};
 
 /// Shorter than the real second, to keep tests short.
-const BEAT: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One process of a fake SDS.
 pub(crate) struct FakeSds {
@@ -33,14 +33,14 @@ pub(crate) struct FakeSds {
     /// The latest log time received from the leader, and the leader's term.
     pub(crate) stamp: watch::Receiver<(u64, u64)>,
     /// Controls what the server reports in its heartbeats.
-    pub(crate) says: watch::Sender<Says>,
+    pub(crate) behavior: watch::Sender<Behavior>,
     shutdown: Shutdown,
     control: Option<TcpListener>,
-    beats: JoinHandle<()>,
+    heartbeats: JoinHandle<()>,
 }
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Says {
+pub(crate) struct Behavior {
     /// Stays connected but sends no heartbeats.
     pub(crate) silent: bool,
     /// Does not apply new map revisions.
@@ -57,7 +57,7 @@ pub(crate) struct Says {
 impl FakeSds {
     /// Creates the SDS `s{n}` and starts its first process.
     pub(crate) async fn create(cluster: &Cluster, n: u8) -> Self {
-        let created = cluster.client.write(PATIENCE, |connection, request| {
+        let created = cluster.client.write(TIMEOUT, |connection, request| {
             let message = CreateSdsRequest { request: Some(request), name: format!("s{n}"), ..Default::default() };
             async move { AdminClient::new(connection).create_sds(message).await }
         });
@@ -71,7 +71,12 @@ impl FakeSds {
     }
 
     /// Like `start`, for a restored cluster: the server first reports its PG configurations.
-    pub(crate) async fn come_back(client: &MdmClient, n: u8, incarnation: u64, known: Vec<GroupReport>) -> Self {
+    pub(crate) async fn start_after_restore(
+        client: &MdmClient,
+        n: u8,
+        incarnation: u64,
+        known: Vec<GroupReport>,
+    ) -> Self {
         Self::begin(client, n, incarnation, Some(known)).await
     }
 
@@ -89,7 +94,7 @@ impl FakeSds {
                 last: true,
                 ..Default::default()
             };
-            let reported = client.read(PATIENCE, |connection| {
+            let reported = client.read(TIMEOUT, |connection| {
                 let report = report.clone();
                 async move { RecoveryClient::new(connection).report_groups(report).await }
             });
@@ -98,7 +103,7 @@ impl FakeSds {
         let control = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = Addresses { control: control.local_addr().unwrap().to_string(), ..Default::default() };
         let registered = loop {
-            let registered = client.read(PATIENCE, |connection| {
+            let registered = client.read(TIMEOUT, |connection| {
                 let message = RegisterRequest {
                     kind: ComponentKind::Sds.into(),
                     name: format!("s{n}"),
@@ -119,32 +124,34 @@ impl FakeSds {
             });
             match registered.await {
                 // Retry like a real server: the leader may not have noticed yet that the previous process ended.
-                Err(error) if error.reason() == Some(Reason::Precondition) => tokio::time::sleep(BEAT).await,
+                Err(error) if error.reason() == Some(Reason::Precondition) => {
+                    tokio::time::sleep(HEARTBEAT_INTERVAL).await
+                }
                 registered => break registered.unwrap(),
             }
         };
         let shutdown = Shutdown::new();
         let map = map::watch(client.clone(), ComponentKind::Sds, registered.id, shutdown.clone());
-        let (says, heard) = watch::channel(Says::default());
+        let (behavior, heard) = watch::channel(Behavior::default());
         let (stamped, stamp) = watch::channel((0, 0));
-        let beats = tokio::spawn(beat(Beats {
+        let heartbeats = tokio::spawn(send_heartbeats(HeartbeatTask {
             client: client.clone(),
             sds: registered.id,
             process: process.clone(),
             device: registered.device_ids[0],
             incarnation,
             map: map.clone(),
-            says: heard,
+            behavior: heard,
             stamped,
         }));
-        Self { id: registered.id, process, map, stamp, says, shutdown, control: Some(control), beats }
+        Self { id: registered.id, process, map, stamp, behavior, shutdown, control: Some(control), heartbeats }
     }
 
     /// Simulates a crash: the connections close and the control port refuses new ones.
-    pub(crate) fn die(mut self) {
+    pub(crate) fn kill(mut self) {
         self.shutdown.cancel();
         self.control.take();
-        self.beats.abort();
+        self.heartbeats.abort();
     }
 
     /// Activates every PG for which this server is primary (S11).
@@ -165,7 +172,7 @@ impl FakeSds {
     pub(crate) async fn propose(&self, cluster: &Cluster, proposals: Vec<PgProposal>) {
         let (sds_id, process_id) = (self.id, self.process.clone());
         let message = ReconfigureRequest { request: None, sds_id, process_id, proposals };
-        let reply = cluster.client.read(PATIENCE, |connection| {
+        let reply = cluster.client.read(TIMEOUT, |connection| {
             let message = message.clone();
             async move { PlacementClient::new(connection).reconfigure(message).await }
         });
@@ -175,7 +182,7 @@ impl FakeSds {
     }
 
     /// Waits until the server's map satisfies `wanted`.
-    pub(crate) async fn sees(&self, wanted: impl Fn(&ClusterMap) -> bool) -> Arc<ClusterMap> {
+    pub(crate) async fn wait_for_map(&self, wanted: impl Fn(&ClusterMap) -> bool) -> Arc<ClusterMap> {
         let mut map = self.map.clone();
         let seen = map.wait_for(|map| map.as_deref().is_some_and(&wanted));
         let seen = tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the map changes in time");
@@ -183,19 +190,19 @@ impl FakeSds {
     }
 }
 
-struct Beats {
+struct HeartbeatTask {
     client: pflex_common::mdm::MdmClient,
     sds: u32,
     process: Vec<u8>,
     device: u32,
     incarnation: u64,
     map: Watcher,
-    says: watch::Receiver<Says>,
+    behavior: watch::Receiver<Behavior>,
     stamped: watch::Sender<(u64, u64)>,
 }
 
 /// Sends heartbeats to the current leader until aborted.
-async fn beat(beats: Beats) {
+async fn send_heartbeats(beats: HeartbeatTask) {
     loop {
         let (endpoint, connection) = beats.client.leader_guess();
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
@@ -203,12 +210,12 @@ async fn beat(beats: Beats) {
         let mut replies = match LivenessClient::new(connection).beats(outbound).await {
             Ok(replies) => replies.into_inner(),
             Err(error) => {
-                beats.client.not_here(&endpoint, &error);
-                tokio::time::sleep(BEAT).await;
+                beats.client.report_not_leader(&endpoint, &error);
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
         };
-        let mut ticks = tokio::time::interval(BEAT);
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         let (mut applied, mut newest_key_id) = (0, 0);
         loop {
             tokio::select! {
@@ -220,13 +227,13 @@ async fn beat(beats: Beats) {
                     Ok(None) => break,
                     Err(error) => {
                         if status::leader_hint(&error).is_some() {
-                            beats.client.not_here(&endpoint, &error);
+                            beats.client.report_not_leader(&endpoint, &error);
                         }
                         break;
                     }
                 },
                 _ = ticks.tick() => {
-                    let says = *beats.says.borrow();
+                    let says = *beats.behavior.borrow();
                     if !says.stuck {
                         applied = beats.map.borrow().as_ref().map_or(0, |map| map.revision.get());
                     }
@@ -256,6 +263,6 @@ async fn beat(beats: Beats) {
                 }
             }
         }
-        tokio::time::sleep(BEAT).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }

@@ -12,13 +12,13 @@ use pflex_proto::{
 };
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     sds::FakeSds,
 };
 
 impl Cluster {
     async fn rotate_secret(&self) -> Result<RotateSecretReply, MdmError> {
-        let rotated = self.client.write(PATIENCE, |connection, request| async move {
+        let rotated = self.client.write(TIMEOUT, |connection, request| async move {
             ClusterClient::new(connection).rotate_secret(RotateSecretRequest { request: Some(request) }).await
         });
         rotated.await
@@ -26,7 +26,7 @@ impl Cluster {
 
     /// Returns the ids of the token keys that the MDM gives to this server.
     async fn keys_of(&self, sds: &FakeSds) -> Vec<u32> {
-        let asked = self.client.read(PATIENCE, |connection| {
+        let asked = self.client.read(TIMEOUT, |connection| {
             let request = KeysRequest { sds_id: sds.id, process_id: sds.process.clone() };
             async move { TokensClient::new(connection).keys(request).await }
         });
@@ -53,10 +53,10 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let two = FakeSds::create(&cluster, 2).await;
-    one.sees(|map| map.pgs.len() == 8).await;
+    one.wait_for_map(|map| map.pgs.len() == 8).await;
     cluster.until_keys(&[(1, "signing")]).await;
 
-    two.says.send_modify(|says| says.no_keys = true);
+    two.behavior.send_modify(|says| says.no_keys = true);
     assert_eq!(cluster.rotate_secret().await.unwrap().key_id, 2);
     let status = cluster.until_keys(&[(1, "signing"), (2, "next")]).await;
     assert!(status.keys[1].waiting_for.contains(&"s2".to_owned()), "{:?}", status.keys);
@@ -72,14 +72,14 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    two.says.send_modify(|says| says.no_keys = false);
+    two.behavior.send_modify(|says| says.no_keys = false);
     let status = cluster.until_keys(&[(1, "retiring"), (2, "signing")]).await;
     let until = status.keys[0].until_log_ms;
     assert!(until > status.log_time_ms, "its last token is still good");
     assert_eq!(cluster.rotate_secret().await.unwrap_err().reason(), Some(Reason::Precondition));
 
     // Advance log time past the expiry of the last token.
-    one.says.send_modify(|says| says.log_time_ms = until + 1);
+    one.behavior.send_modify(|says| says.log_time_ms = until + 1);
     cluster.until_keys(&[(2, "signing")]).await;
     assert_eq!(cluster.keys_of(&two).await, [2]);
     assert_eq!(cluster.rotate_secret().await.unwrap().key_id, 3);
@@ -88,16 +88,16 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_sds_is_not_waited_for() {
+async fn rotation_does_not_wait_for_a_down_server() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let two = FakeSds::create(&cluster, 2).await;
-    one.sees(|map| map.pgs.len() == 8).await;
-    two.says.send_modify(|says| says.no_keys = true);
+    one.wait_for_map(|map| map.pgs.len() == 8).await;
+    two.behavior.send_modify(|says| says.no_keys = true);
     cluster.rotate_secret().await.unwrap();
     cluster.until_keys(&[(1, "signing"), (2, "next")]).await;
-    two.die();
+    two.kill();
     cluster.until_keys(&[(1, "retiring"), (2, "signing")]).await;
     cluster.stop().await;
 }

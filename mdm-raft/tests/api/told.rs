@@ -10,7 +10,7 @@ use rand::{Rng, RngExt as _};
 
 /// One event that a watcher received.
 #[derive(Clone, Debug)]
-pub(crate) enum Told {
+pub(crate) enum WatchEvent {
     /// A full map of this revision, with these domains.
     Full(u64, BTreeSet<String>),
     Update(Box<MapUpdate>),
@@ -21,7 +21,7 @@ pub(crate) enum Told {
 /// Everything that one watcher received, over all its streams.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct History {
-    pub(crate) told: Vec<Told>,
+    pub(crate) events: Vec<WatchEvent>,
     /// The newest revision received.
     pub(crate) newest: u64,
     /// The number of messages that carried updates.
@@ -29,37 +29,38 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn take(&mut self, reply: WatchReply) {
+    pub(crate) fn record(&mut self, reply: WatchReply) {
         match reply.event {
             Some(Event::Full(map)) => {
                 self.newest = map.revision;
-                self.told.push(Told::Full(map.revision, map.domains.into_iter().map(|domain| domain.name).collect()));
+                self.events
+                    .push(WatchEvent::Full(map.revision, map.domains.into_iter().map(|domain| domain.name).collect()));
             }
-            Some(Event::Progress(progress)) => self.told.push(Told::Progress(progress.revision)),
+            Some(Event::Progress(progress)) => self.events.push(WatchEvent::Progress(progress.revision)),
             None => {}
         }
         self.messages += usize::from(!reply.updates.is_empty());
         for update in reply.updates {
             self.newest = update.revision;
-            self.told.push(Told::Update(Box::new(update)));
+            self.events.push(WatchEvent::Update(Box::new(update)));
         }
     }
 
     /// Returns how often the watcher had to restart from a full map.
-    pub(crate) fn relisted(&self) -> usize {
-        self.told.iter().filter(|told| matches!(told, Told::Full(..))).count().saturating_sub(1)
+    pub(crate) fn relist_count(&self) -> usize {
+        self.events.iter().filter(|told| matches!(told, WatchEvent::Full(..))).count().saturating_sub(1)
     }
 
     pub(crate) fn updates(&self) -> impl Iterator<Item = &MapUpdate> {
-        self.told.iter().filter_map(|told| if let Told::Update(update) = told { Some(&**update) } else { None })
+        self.events.iter().filter_map(|told| if let WatchEvent::Update(update) = told { Some(&**update) } else { None })
     }
 
     /// Splits the history into runs, one per full map.
     fn runs(&self) -> Result<Vec<Run<'_>>, String> {
         let mut runs: Vec<Run<'_>> = Vec::new();
-        for told in &self.told {
+        for told in &self.events {
             match (told, runs.last_mut()) {
-                (Told::Full(revision, domains), last) => {
+                (WatchEvent::Full(revision, domains), last) => {
                     let before = last.map_or(0, |run| run.newest);
                     if *revision < before {
                         return Err(format!("a full map of {revision} after {before}"));
@@ -67,17 +68,17 @@ impl History {
                     runs.push(Run { first: *revision, newest: *revision, domains, updates: BTreeMap::new() });
                 }
                 (_, None) => return Err(format!("{told:?} before any map")),
-                (Told::Update(update), Some(run)) => {
+                (WatchEvent::Update(update), Some(run)) => {
                     if update.revision <= run.newest {
                         return Err(format!("update {} after {}", update.revision, run.newest));
                     }
                     run.newest = update.revision;
                     run.updates.insert(update.revision, update);
                 }
-                (Told::Progress(revision), Some(run)) if *revision > run.newest => {
+                (WatchEvent::Progress(revision), Some(run)) if *revision > run.newest => {
                     return Err(format!("it is said to have everything up to {revision}, and has {}", run.newest));
                 }
-                (Told::Progress(_), Some(_)) => {}
+                (WatchEvent::Progress(_), Some(_)) => {}
             }
         }
         Ok(runs)
@@ -129,25 +130,25 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
 
 /// Returns whether every watcher has enough updates since its last full map to mutate. One that relisted late has few,
 /// so tests keep making changes until this holds.
-pub(crate) fn can_be_spoiled(histories: &[History], acknowledged: &[String]) -> bool {
-    (0..histories.len()).all(|victim| !places(histories, acknowledged, victim).is_empty())
+pub(crate) fn can_be_mutated(histories: &[History], acknowledged: &[String]) -> bool {
+    (0..histories.len()).all(|victim| !mutation_points(histories, acknowledged, victim).is_empty())
 }
 
 /// Returns the positions of two adjacent updates where the first created a domain and also reached another watcher.
-fn places(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize> {
+fn mutation_points(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize> {
     let told_to_others = |revision| {
         let others = good.iter().enumerate().filter(|(n, _)| *n != victim);
         others.flat_map(|(_, other)| other.updates()).any(|update| update.revision == revision)
     };
-    let told = &good[victim].told;
-    let Some(last_map) = told.iter().rposition(|told| matches!(told, Told::Full(..))) else { return Vec::new() };
+    let told = &good[victim].events;
+    let Some(last_map) = told.iter().rposition(|told| matches!(told, WatchEvent::Full(..))) else { return Vec::new() };
     // It is no error if an unacknowledged change reached no watcher.
     let must_be_told = |update: &MapUpdate| {
         update.domains.iter().any(|domain| acknowledged.contains(&domain.name)) && told_to_others(update.revision)
     };
     (last_map + 1..told.len() - 1)
-        .filter(|at| matches!(&told[*at], Told::Update(update) if must_be_told(update)))
-        .filter(|at| matches!(&told[*at + 1], Told::Update(_)))
+        .filter(|at| matches!(&told[*at], WatchEvent::Update(update) if must_be_told(update)))
+        .filter(|at| matches!(&told[*at + 1], WatchEvent::Update(_)))
         .collect()
 }
 
@@ -155,14 +156,14 @@ fn places(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize
 ///
 /// # Panics
 /// If the checker misses a mutation.
-pub(crate) fn spoiled_histories_are_found_out(good: &[History], acknowledged: &[String], rng: &mut impl Rng) {
+pub(crate) fn assert_mutations_are_detected(good: &[History], acknowledged: &[String], rng: &mut impl Rng) {
     assert_eq!(check(good, acknowledged), Ok(()));
     let victim = rng.random_range(0..good.len());
-    let told = &good[victim].told;
-    let places = places(good, acknowledged, victim);
+    let told = &good[victim].events;
+    let places = mutation_points(good, acknowledged, victim);
     assert!(!places.is_empty(), "watcher {victim} was told too little for this test");
     let at = places[rng.random_range(0..places.len())];
-    let Told::Update(update) = told[at].clone() else { unreachable!("just looked") };
+    let WatchEvent::Update(update) = told[at].clone() else { unreachable!("just looked") };
     let spoil = |what: &str, change: &dyn Fn(&mut Vec<History>)| {
         let mut bad = good.to_vec();
         change(&mut bad);
@@ -170,26 +171,28 @@ pub(crate) fn spoiled_histories_are_found_out(good: &[History], acknowledged: &[
         let Err(why) = verdict else { panic!("{what} at {} of watcher {victim} was not found", update.revision) };
         println!("{what}: {why}");
     };
-    spoil("a dropped update", &|bad| drop(bad[victim].told.remove(at)));
-    spoil("a doubled update", &|bad| bad[victim].told.insert(at + 1, Told::Update(update.clone())));
-    spoil("two updates out of order", &|bad| bad[victim].told.swap(at, at + 1));
+    spoil("a dropped update", &|bad| drop(bad[victim].events.remove(at)));
+    spoil("a doubled update", &|bad| bad[victim].events.insert(at + 1, WatchEvent::Update(update.clone())));
+    spoil("two updates out of order", &|bad| bad[victim].events.swap(at, at + 1));
     spoil("an update that is told again later under another revision", &|bad| {
         let again = MapUpdate { revision: bad[victim].newest + 1, ..(*update).clone() };
-        bad[victim].told.push(Told::Update(Box::new(again)));
+        bad[victim].events.push(WatchEvent::Update(Box::new(again)));
     });
     spoil("an update with another content", &|bad| {
-        let Told::Update(update) = &mut bad[victim].told[at] else { unreachable!("just looked") };
+        let WatchEvent::Update(update) = &mut bad[victim].events[at] else { unreachable!("just looked") };
         update.volumes.push(Default::default());
     });
     spoil("an update that nobody was told", &|bad| {
         for history in bad {
-            history.told.retain(|told| !matches!(told, Told::Update(other) if other.revision == update.revision));
-            for told in &mut history.told {
-                if let Told::Full(_, domains) = told {
+            history
+                .events
+                .retain(|told| !matches!(told, WatchEvent::Update(other) if other.revision == update.revision));
+            for told in &mut history.events {
+                if let WatchEvent::Full(_, domains) = told {
                     domains.retain(|name| update.domains.iter().all(|domain| domain.name != *name));
                 }
             }
         }
     });
-    spoil("a full map of the past", &|bad| bad[victim].told.push(Told::Full(1, BTreeSet::new())));
+    spoil("a full map of the past", &|bad| bad[victim].events.push(WatchEvent::Full(1, BTreeSet::new())));
 }

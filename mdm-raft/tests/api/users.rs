@@ -17,13 +17,13 @@ use pflex_proto::{
     status::Reason,
 };
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, TIMEOUT};
 
 const PASSWORD: &str = "correct horse";
 
 impl Cluster {
     async fn create_user(&self, name: &str, role: UserRole) {
-        let made = self.client.write(PATIENCE, |connection, request| {
+        let made = self.client.write(TIMEOUT, |connection, request| {
             let (name, password, role) = (name.to_owned(), PASSWORD.to_owned(), role.into());
             let request = CreateUserRequest { request: Some(request), name, password, role };
             async move { UsersClient::new(connection).create_user(request).await }
@@ -32,7 +32,7 @@ impl Cluster {
     }
 
     async fn login(&self, request: LoginRequest) -> Result<LoginReply, MdmError> {
-        let login = self.client.read(PATIENCE, |connection| {
+        let login = self.client.read(TIMEOUT, |connection| {
             let request = request.clone();
             async move { UsersClient::new(connection).login(request).await }
         });
@@ -54,14 +54,14 @@ impl Cluster {
 }
 
 async fn list(client: &MdmClient) -> Result<(), MdmError> {
-    let listed = client.read(PATIENCE, |connection| async move {
+    let listed = client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_domains(ListRequest::default()).await
     });
     listed.await.map(drop)
 }
 
 async fn delete_domain(client: &MdmClient, name: &str) -> Result<(), MdmError> {
-    let deleted = client.write(PATIENCE, |connection, request| {
+    let deleted = client.write(TIMEOUT, |connection, request| {
         let request = DeleteRequest { request: Some(request), name: name.to_owned() };
         async move { AdminClient::new(connection).delete_domain(request).await }
     });
@@ -93,7 +93,7 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
     // No user may fetch the keys that sign IO tokens, not even an administrator.
     cluster.create_user("ada", UserRole::Admin).await;
     let ada = cluster.with_token(&cluster.login_as("ada").await.access_token).await;
-    let keys = ada.read(PATIENCE, |connection| async move {
+    let keys = ada.read(TIMEOUT, |connection| async move {
         TokensClient::new(connection).keys(KeysRequest { sds_id: 1, process_id: vec![0; 16] }).await
     });
     assert_eq!(reason(keys.await.map(drop)), Some(Reason::NotAllowed));
@@ -102,16 +102,16 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
 
 /// A watch is a single response that may last for months.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_disabled_watches_no_longer() {
+async fn disabling_a_user_ends_their_watches() {
     let cluster = Cluster::start(1).await;
     cluster.create_user("mona", UserRole::Monitor).await;
     let mona = cluster.with_token(&cluster.login_as("mona").await.access_token).await;
     let mut watch = mona
-        .read(PATIENCE, |connection| async move { MapClient::new(connection).watch(WatchRequest::default()).await })
+        .read(TIMEOUT, |connection| async move { MapClient::new(connection).watch(WatchRequest::default()).await })
         .await
         .unwrap();
     assert!(watch.message().await.unwrap().is_some());
-    let disabled = cluster.client.write(PATIENCE, |connection, request| async move {
+    let disabled = cluster.client.write(TIMEOUT, |connection, request| async move {
         let request = ChangeUserRequest {
             request: Some(request),
             name: "mona".into(),
@@ -139,7 +139,7 @@ async fn a_login_is_refreshed_ended_and_opened_by_a_code_once() {
     let cluster = Cluster::start(1).await;
     cluster.create_user("mona", UserRole::Monitor).await;
     let login = cluster.login_as("mona").await;
-    let refreshed = cluster.client.read(PATIENCE, |connection| {
+    let refreshed = cluster.client.read(TIMEOUT, |connection| {
         let refresh_token = login.refresh_token.clone();
         async move { UsersClient::new(connection).refresh(RefreshRequest { refresh_token }).await }
     });
@@ -148,7 +148,7 @@ async fn a_login_is_refreshed_ended_and_opened_by_a_code_once() {
     assert_eq!(reason(list(&old).await), Some(Reason::NotLoggedIn));
     list(&new).await.unwrap();
 
-    let code = new.read(PATIENCE, |connection| async move {
+    let code = new.read(TIMEOUT, |connection| async move {
         UsersClient::new(connection).create_login_code(CreateLoginCodeRequest {}).await
     });
     let code = code.await.unwrap().code;
@@ -156,18 +156,15 @@ async fn a_login_is_refreshed_ended_and_opened_by_a_code_once() {
     assert_eq!(cluster.login(by_code.clone()).await.unwrap().user, "mona");
     assert_eq!(cluster.login(by_code).await.unwrap_err().reason(), Some(Reason::NotLoggedIn));
 
-    let ended =
-        new.read(
-            PATIENCE,
-            |connection| async move { UsersClient::new(connection).logout(LogoutRequest::default()).await },
-        );
+    let ended = new
+        .read(TIMEOUT, |connection| async move { UsersClient::new(connection).logout(LogoutRequest::default()).await });
     assert_eq!(ended.await.unwrap().ended, 1);
     assert_eq!(reason(list(&new).await), Some(Reason::NotLoggedIn));
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_guesses_must_wait_and_an_own_password_takes_the_old_one() {
+async fn failed_logins_are_throttled_and_a_password_change_needs_the_old_one() {
     let cluster = Cluster::start(1).await;
     cluster.create_user("mona", UserRole::Monitor).await;
     let mona = cluster.with_token(&cluster.login_as("mona").await.access_token).await;
@@ -175,7 +172,7 @@ async fn who_guesses_must_wait_and_an_own_password_takes_the_old_one() {
         let (name, old_password) = (name.to_owned(), old.to_owned());
         let request =
             ChangeUserRequest { name, old_password, password: Some("new password".into()), ..Default::default() };
-        mona.write(PATIENCE, move |connection, id| {
+        mona.write(TIMEOUT, move |connection, id| {
             let request = ChangeUserRequest { request: Some(id), ..request.clone() };
             async move { UsersClient::new(connection).change_user(request).await }
         })
@@ -198,7 +195,7 @@ async fn who_guesses_must_wait_and_an_own_password_takes_the_old_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_is_its_openers_and_a_key_that_is_asked_for_again_is_the_same() {
+async fn a_session_belongs_to_its_opener_and_a_retry_returns_the_same_key() {
     let cluster = Cluster::start(1).await;
     cluster.create_user("otto", UserRole::Operator).await;
     let token: Bearer = cluster.login_as("otto").await.access_token.parse().unwrap();
@@ -219,7 +216,7 @@ async fn a_session_is_its_openers_and_a_key_that_is_asked_for_again_is_the_same(
     let program = cluster.with_token(&first).await;
     list(&program).await.unwrap();
     let me = program
-        .read(PATIENCE, |connection| async move { UsersClient::new(connection).who_am_i(WhoAmIRequest {}).await });
+        .read(TIMEOUT, |connection| async move { UsersClient::new(connection).who_am_i(WhoAmIRequest {}).await });
     assert_eq!(me.await.unwrap().name, "key backup of owner");
     cluster.stop().await;
 }
@@ -228,7 +225,7 @@ async fn a_session_is_its_openers_and_a_key_that_is_asked_for_again_is_the_same(
 async fn a_closed_cluster_goes_on_for_the_processes_of_its_own_user() {
     let cluster = Cluster::start(3).await;
     let set = |open, dry_run| {
-        cluster.client.write(PATIENCE, move |connection, request| {
+        cluster.client.write(TIMEOUT, move |connection, request| {
             let request = SetAccessRequest { request: Some(request), open, dry_run };
             async move { UsersClient::new(connection).set_access(request).await }
         })

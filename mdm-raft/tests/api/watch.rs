@@ -21,16 +21,16 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use tonic::{Status, Streaming};
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
-    told::{History, can_be_spoiled, check, spoiled_histories_are_found_out},
+    cluster::{Cluster, TIMEOUT},
+    told::{History, assert_mutations_are_detected, can_be_mutated, check},
 };
 
 const LONG: Duration = Duration::from_secs(60);
 /// Just below the cluster's limit of 1,024 domains.
-const MOST_DOMAINS: usize = 1_000;
+const MAX_TEST_DOMAINS: usize = 1_000;
 
 /// Opens a watch, retrying like a real client while the member is behind `from_revision`.
-pub(crate) async fn open_when_there(api: &Endpoint, from_revision: u64) -> Streaming<WatchReply> {
+pub(crate) async fn open_with_retry(api: &Endpoint, from_revision: u64) -> Streaming<WatchReply> {
     loop {
         match open(api, from_revision).await {
             Ok(stream) => return stream,
@@ -70,7 +70,7 @@ async fn follow(api: Endpoint, goal: Arc<AtomicU64>, history: Arc<Mutex<History>
         };
         while !there() {
             match tokio::time::timeout(Duration::from_millis(1_500), stream.message()).await {
-                Ok(Ok(Some(reply))) => history.lock().unwrap().take(reply),
+                Ok(Ok(Some(reply))) => history.lock().unwrap().record(reply),
                 Ok(Ok(None) | Err(_)) | Err(_) => break,
             }
         }
@@ -83,7 +83,7 @@ async fn transfer(cluster: &Cluster) {
     drop(
         cluster
             .client
-            .read(PATIENCE, |connection| async move {
+            .read(TIMEOUT, |connection| async move {
                 ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: 0 }).await
             })
             .await,
@@ -91,7 +91,7 @@ async fn transfer(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leaders_change() {
+async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_changes() {
     let cluster = Arc::new(Cluster::start(3).await);
     cluster.create_pool("p", 8).await;
     let goal = Arc::new(AtomicU64::new(0));
@@ -136,13 +136,13 @@ async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leade
     }
     // A freshly started member has few updates in its ring, so a lagging watcher restarts from a full map.
     for n in 0.. {
-        if can_be_spoiled(&so_far(), &made) {
+        if can_be_mutated(&so_far(), &made) {
             break;
         }
         let name = format!("last-{n}");
         cluster.create_domain(&name).await.unwrap();
         made.push(name);
-        assert!(made.len() < MOST_DOMAINS, "no watcher is told of all these changes");
+        assert!(made.len() < MAX_TEST_DOMAINS, "no watcher is told of all these changes");
     }
     goal.store(cluster.status().await.revision - 1, Ordering::Release);
     // Make one more map change, so that watchers pass the goal even if the last commands did not change the map.
@@ -155,31 +155,31 @@ async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leade
     let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
     println!("PFLEX_SEED={seed}");
     assert_eq!(check(&all, &made), Ok(()));
-    spoiled_histories_are_found_out(&all, &made, &mut StdRng::seed_from_u64(seed));
-    let relisted: usize = all.iter().map(History::relisted).sum();
+    assert_mutations_are_detected(&all, &made, &mut StdRng::seed_from_u64(seed));
+    let relisted: usize = all.iter().map(History::relist_count).sum();
     println!("{} changes, {} watchers, {relisted} full maps again", made.len(), all.len());
     Arc::into_inner(cluster).unwrap().stop().await;
 }
 
 /// Returns a client whose HTTP/2 windows fill up after a few replies.
-async fn narrow(api: &Endpoint) -> MapClient<tonic::transport::Channel> {
+async fn small_window_client(api: &Endpoint) -> MapClient<tonic::transport::Channel> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{api}")).unwrap();
     MapClient::new(endpoint.initial_stream_window_size(1_024).connect().await.unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waits_for_a_watcher_comes_in_one_message() {
+async fn pending_updates_are_batched_into_one_message() {
     let cluster = Cluster::start(1).await;
     let api = cluster.members.lock().unwrap()[0].api();
     let mut history = History::default();
-    history.take(open(&api, 0).await.unwrap().message().await.unwrap().unwrap());
+    history.record(open(&api, 0).await.unwrap().message().await.unwrap().unwrap());
     let made: Vec<String> = (0..50).map(|n| format!("d{n}")).collect();
     for name in &made {
         cluster.create_domain(name).await.unwrap();
     }
     let mut again = open(&api, history.newest).await.unwrap();
     while history.messages == 0 {
-        history.take(again.message().await.unwrap().unwrap());
+        history.record(again.message().await.unwrap().unwrap());
     }
     assert_eq!(check(&[history.clone()], &made), Ok(()));
     assert_eq!(history.updates().filter(|update| !update.domains.is_empty()).count(), made.len());
@@ -195,7 +195,7 @@ async fn what_waits_for_a_watcher_comes_in_one_message() {
     };
     let reading = async {
         while !history.updates().any(|update| update.domains.iter().any(|domain| domain.name == more[199])) {
-            history.take(again.message().await.unwrap().unwrap());
+            history.record(again.message().await.unwrap().unwrap());
         }
     };
     tokio::join!(writing, reading);
@@ -204,14 +204,14 @@ async fn what_waits_for_a_watcher_comes_in_one_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_read_is_cut_off_and_told_and_goes_on_without_a_gap() {
+async fn a_stalled_watcher_is_disconnected_and_resumes_without_a_gap() {
     const CHANGES: usize = 300;
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
     let api = cluster.members.lock().unwrap()[0].api();
-    let mut stalled = narrow(&api).await.watch(WatchRequest::default()).await.unwrap().into_inner();
+    let mut stalled = small_window_client(&api).await.watch(WatchRequest::default()).await.unwrap().into_inner();
     let mut told = History::default();
-    told.take(stalled.message().await.unwrap().unwrap());
+    told.record(stalled.message().await.unwrap().unwrap());
     assert!(told.newest > 0);
 
     // The watcher reads nothing, and must not delay writes. Make enough changes to fill its window and its queue.
@@ -226,7 +226,7 @@ async fn who_does_not_read_is_cut_off_and_told_and_goes_on_without_a_gap() {
     tokio::time::sleep(Duration::from_secs(7)).await;
     let end = loop {
         match stalled.message().await {
-            Ok(Some(reply)) => told.take(reply),
+            Ok(Some(reply)) => told.record(reply),
             Ok(None) => panic!("it ended without a word"),
             Err(end) => break end,
         }
@@ -238,9 +238,9 @@ async fn who_does_not_read_is_cut_off_and_told_and_goes_on_without_a_gap() {
 
     let mut again = open(&api, told.newest).await.unwrap();
     while told.updates().count() < CHANGES {
-        told.take(again.message().await.unwrap().unwrap());
+        told.record(again.message().await.unwrap().unwrap());
     }
-    assert_eq!(told.relisted(), 0);
+    assert_eq!(told.relist_count(), 0);
     let names: Vec<&str> = told.updates().flat_map(|u| &u.domains).map(|d| d.name.as_str()).collect();
     for (n, name) in names.iter().enumerate() {
         assert!(name.starts_with(&format!("d{n}-")), "{name} in place {n}");
@@ -250,7 +250,7 @@ async fn who_does_not_read_is_cut_off_and_told_and_goes_on_without_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revision_that_is_gone_says_so_and_names_the_oldest_that_is_held() {
+async fn an_evicted_revision_is_reported_with_the_oldest_available() {
     let cluster = Cluster::start(1).await;
     cluster.create_domain("e").await.unwrap();
     let api = cluster.members.lock().unwrap()[0].api();

@@ -7,13 +7,13 @@ use pflex_proto::{
 };
 
 use crate::{
-    cluster::{Cluster, GIB, PATIENCE},
+    cluster::{Cluster, GIB, TIMEOUT},
     sds::FakeSds,
 };
 
 async fn rebuilds(cluster: &Cluster, pool: &str) -> Result<Vec<RebuildRow>, MdmError> {
     let message = ListRebuildsRequest { pool: pool.to_owned(), ..Default::default() };
-    let asked = cluster.client.read(PATIENCE, |connection| {
+    let asked = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { WorkClient::new(connection).list_rebuilds(message).await }
     });
@@ -21,7 +21,7 @@ async fn rebuilds(cluster: &Cluster, pool: &str) -> Result<Vec<RebuildRow>, MdmE
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rebuild_begins_with_the_loss_of_a_server_and_knows_what_it_waits_for() {
+async fn a_rebuild_starts_when_a_server_goes_down_and_reports_what_it_waits_for() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
     let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
@@ -29,8 +29,8 @@ async fn a_rebuild_begins_with_the_loss_of_a_server_and_knows_what_it_waits_for(
     assert!(rebuilds(&cluster, "").await.unwrap().is_empty());
     assert_eq!(rebuilds(&cluster, "q").await.unwrap_err().reason(), Some(Reason::NotFound));
 
-    two.die();
-    one.sees(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 1)).await;
+    two.kill();
+    one.wait_for_map(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 1)).await;
     let [lost] = rebuilds(&cluster, "p").await.unwrap().try_into().unwrap();
     assert_eq!((lost.state.as_str(), lost.groups_left, lost.copies_left), ("waiting", 8, 8));
     assert_eq!(lost.waits_for, ["server s2 is down; no other fault domain has a device in service for 8 replicas"]);
@@ -41,8 +41,8 @@ async fn a_rebuild_begins_with_the_loss_of_a_server_and_knows_what_it_waits_for(
 
     // The server returns without the writes that it missed, and the primary reports the resync progress.
     let two = FakeSds::start(&cluster, 2, 2).await;
-    two.sees(|map| map.devices.values().all(|device| device.alive)).await;
-    one.says.send_modify(|says| says.resync = (64 << 20, 1 << 20));
+    two.wait_for_map(|map| map.devices.values().all(|device| device.alive)).await;
+    one.behavior.send_modify(|says| says.resync = (64 << 20, 1 << 20));
     let mut row = rebuilds(&cluster, "p").await.unwrap().remove(0);
     while row.bytes_left != Some(64 << 20) {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -55,7 +55,7 @@ async fn a_rebuild_begins_with_the_loss_of_a_server_and_knows_what_it_waits_for(
     let after = rebuilds(&cluster, "p").await.unwrap().remove(0);
     assert_eq!((after.id, after.groups_left, after.opened_at_ms), (lost.id, 8, lost.opened_at_ms));
 
-    let snapshots = cluster.client.read(PATIENCE, |connection| async move {
+    let snapshots = cluster.client.read(TIMEOUT, |connection| async move {
         WorkClient::new(connection).list_snapshots(ListSnapshotsRequest { volume: "v".into(), stale: false }).await
     });
     assert!(snapshots.await.unwrap().snapshots.is_empty(), "nothing makes one yet");

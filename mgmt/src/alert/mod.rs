@@ -3,7 +3,7 @@
 mod ledger;
 mod rules;
 
-pub(crate) use ledger::{Change, Ledger};
+pub(crate) use ledger::{AlertChange, AlertTracker};
 pub(crate) use rules::{Rule, findings};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,7 +15,7 @@ pub(crate) enum Severity {
 }
 
 impl Severity {
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Warning => "warning",
             Self::Critical => "critical",
@@ -23,7 +23,7 @@ impl Severity {
     }
 
     /// Parses a stored or reported severity; an unknown one counts as critical.
-    pub(crate) fn of(word: &str) -> Self {
+    pub(crate) fn parse(word: &str) -> Self {
         if word == "warning" { Self::Warning } else { Self::Critical }
     }
 }

@@ -10,7 +10,7 @@ use pflex_proto::pb::{PoolFullness, PoolRow, Reason, SdcRow, SdsRow};
 
 use super::{Finding, Severity};
 use crate::{
-    cluster::{Certificate, Reading},
+    cluster::{Certificate, ClusterPoll},
     show::{duration, percent},
 };
 
@@ -68,54 +68,54 @@ rules! {
 const FULL_WARNING: u64 = 80;
 const FULL_CRITICAL: u64 = 90;
 /// Hysteresis: an open capacity alert resolves only this many percentage points below its threshold.
-const FULL_SLACK: u64 = 2;
+const FULL_HYSTERESIS: u64 = 2;
 /// A rebuild that waits this long is stuck: the cluster waits only ten minutes for a server to return.
 const STUCK_MS: u64 = 15 * 60_000;
 const HOUR_MS: u64 = 3_600_000;
 /// Lead time needed to get a certificate signed by an external CA.
-const CERTIFICATE_SOON_MS: u64 = 21 * 24 * HOUR_MS;
+const CERTIFICATE_WARNING_MS: u64 = 21 * 24 * HOUR_MS;
 
 /// Evaluates all rules. `was_open` tells whether an alert is already open, for hysteresis.
-pub(crate) fn findings(reading: &Reading, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
+pub(crate) fn findings(reading: &ClusterPoll, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
-    found.extend(quorum(reading));
-    found.extend(reading.servers.iter().filter_map(server));
-    found.extend(reading.clients.iter().filter_map(client));
+    found.extend(check_quorum(reading));
+    found.extend(reading.servers.iter().filter_map(check_server));
+    found.extend(reading.clients.iter().filter_map(check_client));
     for pool in &reading.pools {
-        found.extend(copies(reading, pool));
-        found.extend(room(pool, &was_open));
-        found.extend(scrub(pool));
+        found.extend(check_redundancy(reading, pool));
+        found.extend(check_capacity(pool, &was_open));
+        found.extend(check_scrub(pool));
     }
-    found.extend(rebuilds(reading));
-    found.extend(audit(reading));
-    found.extend(schedules(reading));
+    found.extend(check_rebuilds(reading));
+    found.extend(check_audit_log(reading));
+    found.extend(check_schedules(reading));
     add_reasons(reading, &mut found);
     // Added last: these are independent of other faults of the same object.
-    found.extend(clocks(reading));
-    found.extend(reading.certificates.known.iter().filter_map(|one| certificate(one, reading.taken_at_ms)));
+    found.extend(check_clocks(reading));
+    found.extend(reading.certificates.known.iter().filter_map(|one| check_certificate(one, reading.taken_at_ms)));
     found
 }
 
-fn schedules(reading: &Reading) -> impl Iterator<Item = Finding> {
+fn check_schedules(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
     let reasons = reading.status.reasons.iter().filter(|reason| reason.object.starts_with("schedule "));
     reasons.map(|reason| finding(Rule::Schedule, &reason.object, Severity::Warning, &reason.why))
 }
 
 /// Detects clock skew by the reason's text. If that text changes, the alert falls back to [`Rule::Reason`].
-fn is_about_a_clock(reason: &Reason) -> bool {
+fn is_clock_skew(reason: &Reason) -> bool {
     reason.why.starts_with("its clock is ")
 }
 
-fn clocks(reading: &Reading) -> impl Iterator<Item = Finding> {
-    let reasons = reading.status.reasons.iter().filter(|reason| is_about_a_clock(reason));
+fn check_clocks(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
+    let reasons = reading.status.reasons.iter().filter(|reason| is_clock_skew(reason));
     reasons.map(|reason| finding(Rule::Clock, &reason.object, Severity::Warning, &reason.why))
 }
 
 /// Warns in the last fifth of a certificate's lifetime (days to years), which timely renewal never reaches, but at most
-/// [`CERTIFICATE_SOON_MS`] before expiry.
-fn certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
+/// [`CERTIFICATE_WARNING_MS`] before expiry.
+fn check_certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
     let (whole_ms, left_ms) = (one.until_ms.saturating_sub(one.from_ms), one.until_ms.saturating_sub(now_ms));
-    let soon_ms = (whole_ms / 5).min(CERTIFICATE_SOON_MS);
+    let soon_ms = (whole_ms / 5).min(CERTIFICATE_WARNING_MS);
     (left_ms <= soon_ms).then(|| {
         let severity = if left_ms <= soon_ms / 4 { Severity::Critical } else { Severity::Warning };
         let text = match left_ms {
@@ -137,15 +137,14 @@ fn certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
 
 /// Adds the cluster's own health reasons. A rule's finding for the same object already covers the first reason; if
 /// there are more, such as remedies, they are all added.
-fn add_reasons(reading: &Reading, found: &mut Vec<Finding>) {
+fn add_reasons(reading: &ClusterPoll, found: &mut Vec<Finding>) {
     let planned = |object: &str| {
         let servers = reading.servers.iter().filter_map(|row| row.sds.as_ref());
         let mut planned = servers.filter(|sds| sds.maintenance_since_ms.is_some());
         planned.any(|sds| object.strip_prefix("sds ") == Some(&sds.name))
     };
     let mut of_objects: BTreeMap<&str, Vec<&Reason>> = BTreeMap::new();
-    for reason in reading.status.reasons.iter().filter(|reason| reason.severity != "info" && !is_about_a_clock(reason))
-    {
+    for reason in reading.status.reasons.iter().filter(|reason| reason.severity != "info" && !is_clock_skew(reason)) {
         if !planned(&reason.object) {
             of_objects.entry(&reason.object).or_default().push(reason);
         }
@@ -159,7 +158,7 @@ fn add_reasons(reading: &Reading, found: &mut Vec<Finding>) {
             }
             Some(_) => {}
             None => {
-                let severity = reasons.iter().map(|reason| Severity::of(&reason.severity)).max();
+                let severity = reasons.iter().map(|reason| Severity::parse(&reason.severity)).max();
                 found.push(finding(Rule::Reason, object, severity.unwrap_or(Severity::Warning), text));
             }
         }
@@ -170,7 +169,7 @@ fn finding(rule: Rule, object: impl Into<String>, severity: Severity, text: impl
     Finding { rule, object: object.into(), severity, text: text.into() }
 }
 
-fn quorum(reading: &Reading) -> Option<Finding> {
+fn check_quorum(reading: &ClusterPoll) -> Option<Finding> {
     let voters: Vec<_> = reading.status.members.iter().filter(|member| member.role != "learner").collect();
     let up = voters.iter().filter(|member| member.state == "up").count();
     let majority = voters.len() / 2 + 1;
@@ -184,7 +183,7 @@ fn quorum(reading: &Reading) -> Option<Finding> {
     })
 }
 
-fn server(row: &SdsRow) -> Option<Finding> {
+fn check_server(row: &SdsRow) -> Option<Finding> {
     let sds = row.sds.as_ref()?;
     let lost = !sds.alive || row.status == "DOWN" || row.status == "STALE";
     if !lost || sds.maintenance_since_ms.is_some() || row.status == "NEVER-SEEN" {
@@ -198,7 +197,7 @@ fn server(row: &SdsRow) -> Option<Finding> {
     Some(finding(Rule::Server, format!("sds {}", sds.name), Severity::Warning, text))
 }
 
-fn client(row: &SdcRow) -> Option<Finding> {
+fn check_client(row: &SdcRow) -> Option<Finding> {
     let sdc = row.sdc.as_ref()?;
     let silent = row.status == "DOWN" || row.status == "STALE";
     (silent && row.volumes > 0).then(|| {
@@ -208,11 +207,11 @@ fn client(row: &SdcRow) -> Option<Finding> {
     })
 }
 
-fn copies(reading: &Reading, row: &PoolRow) -> Option<Finding> {
+fn check_redundancy(reading: &ClusterPoll, row: &PoolRow) -> Option<Finding> {
     let pool = row.pool.as_ref()?;
     let object = format!("pool {}", pool.name);
     let all = pool.pg_count;
-    let single = reading.single_copies.get(&pool.id).copied().unwrap_or(0);
+    let single = reading.single_replica_pgs.get(&pool.id).copied().unwrap_or(0);
     if row.pgs_unavailable > 0 {
         let text = format!(
             "{} of {all} placement groups are unavailable: no in-sync replica is in service, so their IO is \
@@ -237,13 +236,13 @@ fn copies(reading: &Reading, row: &PoolRow) -> Option<Finding> {
     }
 }
 
-fn room(row: &PoolRow, was_open: impl Fn(Rule, &str) -> bool) -> Option<Finding> {
+fn check_capacity(row: &PoolRow, was_open: impl Fn(Rule, &str) -> bool) -> Option<Finding> {
     let pool = row.pool.as_ref()?;
     let object = format!("pool {}", pool.name);
     let full = row.full_percent.map_or_else(|| percent(row.used_bytes, row.capacity_bytes), u64::from);
     let stage = match row.fullness() {
         PoolFullness::Unspecified if row.writable_bytes == Some(0) && row.capacity_bytes > 0 => PoolFullness::Full,
-        PoolFullness::Unspecified => match full + if was_open(Rule::Capacity, &object) { FULL_SLACK } else { 0 } {
+        PoolFullness::Unspecified => match full + if was_open(Rule::Capacity, &object) { FULL_HYSTERESIS } else { 0 } {
             FULL_CRITICAL.. => PoolFullness::NearlyFull,
             FULL_WARNING.. => PoolFullness::Filling,
             _ => PoolFullness::Ok,
@@ -262,7 +261,7 @@ fn room(row: &PoolRow, was_open: impl Fn(Rule, &str) -> bool) -> Option<Finding>
     Some(finding(Rule::Capacity, object, severity, format!("pool is {full} % full; add devices or delete volumes")))
 }
 
-fn scrub(row: &PoolRow) -> Option<Finding> {
+fn check_scrub(row: &PoolRow) -> Option<Finding> {
     let (pool, scrub) = (row.pool.as_ref()?, row.scrub.as_ref()?);
     let bad = scrub.bad_blocks + scrub.mismatches + scrub.unreadable_chunks;
     (bad > 0).then(|| {
@@ -276,7 +275,7 @@ fn scrub(row: &PoolRow) -> Option<Finding> {
     })
 }
 
-fn rebuilds(reading: &Reading) -> impl Iterator<Item = Finding> {
+fn check_rebuilds(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
     // Drains and rebalances are requested by an operator and may legitimately wait.
     let rebuilds = reading.rebuilds.iter().filter(|job| job.kind == "rebuild" && job.state == "waiting");
     let stuck = rebuilds.filter(|rebuild| rebuild.state_ms > STUCK_MS);
@@ -290,7 +289,7 @@ fn rebuilds(reading: &Reading) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn audit(reading: &Reading) -> Option<Finding> {
+fn check_audit_log(reading: &ClusterPoll) -> Option<Finding> {
     (reading.audit_broken_at > 0).then(|| {
         let text = format!(
             "the token audit log was altered: its hash chain breaks at record {}; see `pflex token audit`",
@@ -305,7 +304,7 @@ mod tests {
     use pflex_proto::pb::{ClusterMember, PoolScrub, RebuildRow, Sdc, Sds};
 
     use super::*;
-    use crate::alert::{Change, Ledger};
+    use crate::alert::{AlertChange, AlertTracker};
 
     fn pool(used: u64) -> PoolRow {
         let pool = pflex_proto::pb::Pool { name: "a".into(), id: 1, copies: 2, pg_count: 64, ..Default::default() };
@@ -323,27 +322,31 @@ mod tests {
         SdsRow { sds: Some(sds), status: "ACTIVE".into(), ..Default::default() }
     }
 
-    fn found(reading: &Reading) -> Vec<(Rule, Severity)> {
+    fn found(reading: &ClusterPoll) -> Vec<(Rule, Severity)> {
         findings(reading, |_, _| false).into_iter().map(|finding| (finding.rule, finding.severity)).collect()
     }
 
-    fn with_pool(pool: PoolRow) -> Reading {
-        Reading { pools: vec![pool], ..Reading::default() }
+    fn with_pool(pool: PoolRow) -> ClusterPoll {
+        ClusterPoll { pools: vec![pool], ..ClusterPoll::default() }
     }
 
     #[test]
     fn test_component_monitoring() {
-        assert_eq!(found(&Reading { servers: vec![sds(true)], ..Reading::default() }), []);
-        let lost = Reading { servers: vec![sds(false)], ..Reading::default() };
+        assert_eq!(found(&ClusterPoll { servers: vec![sds(true)], ..ClusterPoll::default() }), []);
+        let lost = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
         assert_eq!(found(&lost), [(Rule::Server, Severity::Warning)]);
         assert!(findings(&lost, |_, _| false)[0].text.starts_with("server is down: "));
         let mut maintained = sds(false);
         maintained.sds.as_mut().unwrap().maintenance_since_ms = Some(1);
-        assert_eq!(found(&Reading { servers: vec![maintained], ..Reading::default() }), [], "that was announced");
+        assert_eq!(
+            found(&ClusterPoll { servers: vec![maintained], ..ClusterPoll::default() }),
+            [],
+            "that was announced"
+        );
         let client = |volumes| {
             let sdc = Some(Sdc { name: "c1".into(), ..Default::default() });
             let row = SdcRow { sdc, status: "DOWN".into(), volumes, ..Default::default() };
-            Reading { clients: vec![row], ..Reading::default() }
+            ClusterPoll { clients: vec![row], ..ClusterPoll::default() }
         };
         assert_eq!(found(&client(0)), []);
         assert_eq!(found(&client(2)), [(Rule::Client, Severity::Warning)]);
@@ -351,28 +354,28 @@ mod tests {
 
     #[test]
     fn test_auto_resolve_on_recovery() {
-        let mut ledger = Ledger::new(Vec::new(), 1);
+        let mut tracker = AlertTracker::new(Vec::new(), 1);
         let mut settle = |alive, now| {
-            let reading = Reading { servers: vec![sds(alive)], ..Reading::default() };
-            let found = findings(&reading, |rule, object| ledger.is_open(rule, object));
-            ledger.settle(found, now)
+            let reading = ClusterPoll { servers: vec![sds(alive)], ..ClusterPoll::default() };
+            let found = findings(&reading, |rule, object| tracker.is_open(rule, object));
+            tracker.apply_findings(found, now)
         };
-        assert!(matches!(&settle(false, 1)[..], [Change::Raised(_)]));
-        assert!(matches!(&settle(true, 2)[..], [Change::Resolved(_)]));
+        assert!(matches!(&settle(false, 1)[..], [AlertChange::Raised(_)]));
+        assert!(matches!(&settle(true, 2)[..], [AlertChange::Resolved(_)]));
     }
 
     #[test]
-    fn a_pool_says_the_worst_of_its_copies() {
+    fn a_pool_alert_reports_its_worst_redundancy() {
         let degraded = PoolRow { pgs_degraded: 3, ..pool(0) };
         assert_eq!(found(&with_pool(degraded.clone())), [(Rule::Degraded, Severity::Warning)]);
-        let single = Reading { single_copies: [(1, 2)].into(), ..with_pool(degraded.clone()) };
+        let single = ClusterPoll { single_replica_pgs: [(1, 2)].into(), ..with_pool(degraded.clone()) };
         assert_eq!(found(&single), [(Rule::Redundancy, Severity::Critical)]);
         let gone = PoolRow { pgs_unavailable: 1, ..degraded };
         assert_eq!(found(&with_pool(gone)), [(Rule::Unavailable, Severity::Critical)]);
     }
 
     #[test]
-    fn a_filling_pool_is_said_at_80_and_90_percent_and_does_not_flicker() {
+    fn capacity_alerts_at_80_and_90_percent_do_not_flap() {
         assert_eq!(found(&with_pool(pool(79))), []);
         assert_eq!(found(&with_pool(pool(80))), [(Rule::Capacity, Severity::Warning)]);
         assert_eq!(found(&with_pool(pool(90))), [(Rule::Capacity, Severity::Critical)]);
@@ -400,7 +403,7 @@ mod tests {
         let reading = |up: usize, all: usize| {
             let member =
                 |n| ClusterMember { state: if n < up { "up" } else { "unreachable" }.into(), ..Default::default() };
-            let mut reading = Reading::default();
+            let mut reading = ClusterPoll::default();
             reading.status.members = (0..all).map(member).collect();
             reading
         };
@@ -415,18 +418,18 @@ mod tests {
         let waiting = |kind: &str, state_ms| {
             let (state, pool, duration_ms) = ("waiting".into(), "a".into(), 10 * STUCK_MS);
             let row = RebuildRow { kind: kind.into(), state, pool, duration_ms, state_ms, ..Default::default() };
-            Reading { rebuilds: vec![row], ..Reading::default() }
+            ClusterPoll { rebuilds: vec![row], ..ClusterPoll::default() }
         };
         assert_eq!(found(&waiting("rebuild", 1_000)), [], "it ran until a second ago");
         assert_eq!(found(&waiting("drain", STUCK_MS + 1)), []);
         assert_eq!(found(&waiting("rebuild", STUCK_MS + 1)), [(Rule::Rebuild, Severity::Warning)]);
-        let audit = Reading { audit_broken_at: 5, ..Reading::default() };
+        let audit = ClusterPoll { audit_broken_at: 5, ..ClusterPoll::default() };
         assert_eq!(found(&audit), [(Rule::Audit, Severity::Critical)]);
     }
 
     #[test]
-    fn what_no_rule_speaks_of_is_said_in_the_clusters_own_words() {
-        let mut reading = Reading { servers: vec![sds(false)], ..Reading::default() };
+    fn health_reasons_without_a_rule_become_alerts() {
+        let mut reading = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
         let reason =
             |object: &str, severity: &str| Reason { object: object.into(), severity: severity.into(), why: "x".into() };
         reading.status.reasons =
@@ -445,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_schedule_that_cannot_run_is_one_alert_with_its_cause() {
-        let mut reading = Reading::default();
+        let mut reading = ClusterPoll::default();
         let why = "the limit of 126 snapshots is reached";
         reading.status.reasons =
             vec![Reason { object: "schedule s".into(), severity: "warning".into(), why: why.into() }];
@@ -454,8 +457,8 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_is_an_alert_of_its_own() {
-        let mut reading = Reading { servers: vec![sds(false)], ..Reading::default() };
+    fn clock_skew_has_its_own_alert() {
+        let mut reading = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
         let reason = |why: &str| Reason { object: "sds s1".into(), severity: "warning".into(), why: why.into() };
         reading.status.reasons = vec![reason("it is lost"), reason("its clock is 3.0 s ahead of the leader's")];
         assert_eq!(found(&reading), [(Rule::Server, Severity::Warning), (Rule::Clock, Severity::Warning)]);
@@ -463,11 +466,11 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_said_in_the_last_part_of_its_life_however_long_that_is() {
+    fn certificate_expiry_warning_scales_with_the_lifetime() {
         let day_ms = 24 * HOUR_MS;
         let severity = |days: u64, left_ms: u64| {
             let one = Certificate { object: "sds s1".into(), from_ms: 0, until_ms: days * day_ms };
-            certificate(&one, days * day_ms - left_ms).map(|finding| finding.severity)
+            check_certificate(&one, days * day_ms - left_ms).map(|finding| finding.severity)
         };
         assert_eq!(
             [22, 21, 5].map(|left| severity(3_650, left * day_ms)),

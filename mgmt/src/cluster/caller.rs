@@ -4,39 +4,40 @@
 use std::time::Duration;
 
 use pflex_common::{
-    mdm::{Connection, MdmClient, MdmError, Patience, RequestId},
+    mdm::{CallTimeouts, Connection, MdmClient, MdmError, RequestId},
     net::TlsContext,
 };
 use pflex_proto::{bearer::Bearer, status::Reason};
 use tonic::{Response, Status};
 
 /// Default deadline of an MDM call; the page then shows an error.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Generous, because the cluster throttles logins after wrong passwords.
-const LOGIN_PATIENCE: Patience = Patience { deadline: Duration::from_secs(60), attempt: Duration::from_secs(30) };
+const LOGIN_TIMEOUT: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(60), attempt: Duration::from_secs(30) };
 /// Timeout for each member when any MDM may answer.
-const ONE_MEMBER: Duration = Duration::from_millis(1_500);
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum gRPC response size. Lists are not paginated; the cluster's limits bound them.
-pub(crate) const MOST_ANSWER_BYTES: usize = 1 << 30;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// An MDM client with a caller's credentials and timeouts. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Caller {
     mdm: MdmClient,
-    patience: Patience,
+    timeouts: CallTimeouts,
 }
 
 impl Caller {
     /// Calls as the console itself. On an MDM's host, under the same OS user, this has full rights without a key, so it
     /// is never used for a user's requests.
-    pub(crate) const fn console(mdm: MdmClient) -> Self {
-        Self { mdm, patience: Patience::within(PATIENCE) }
+    pub(crate) const fn for_console(mdm: MdmClient) -> Self {
+        Self { mdm, timeouts: CallTimeouts::within(CALL_TIMEOUT) }
     }
 
     /// Calls as the user who owns `token`.
-    pub(crate) async fn viewer(mdm: MdmClient, token: &Bearer) -> Self {
-        let viewer = Self { mdm, patience: Patience::within(PATIENCE) };
-        viewer.carry(token).await;
+    pub(crate) async fn for_user(mdm: MdmClient, token: &Bearer) -> Self {
+        let viewer = Self { mdm, timeouts: CallTimeouts::within(CALL_TIMEOUT) };
+        viewer.set_token(token).await;
         viewer
     }
 
@@ -45,25 +46,25 @@ impl Caller {
     }
 
     /// Replaces the access token.
-    pub(crate) async fn carry(&self, token: &Bearer) {
+    pub(crate) async fn set_token(&self, token: &Bearer) {
         self.mdm.set_token(Some(token)).await;
     }
 
     /// Returns the same caller with another deadline for each call.
     #[must_use]
-    pub(crate) fn within(self, deadline: Duration) -> Self {
-        Self { patience: Patience::within(deadline), ..self }
+    pub(crate) fn with_deadline(self, deadline: Duration) -> Self {
+        Self { timeouts: CallTimeouts::within(deadline), ..self }
     }
 
     /// The same caller with other limits for a call and for each of its attempts.
     #[must_use]
-    pub(crate) fn with_patience(self, patience: Patience) -> Self {
-        Self { patience, ..self }
+    pub(crate) fn with_timeouts(self, timeouts: CallTimeouts) -> Self {
+        Self { timeouts, ..self }
     }
 
     /// Calls without a token, to log in or out.
-    pub(crate) const fn stranger(mdm: MdmClient) -> Self {
-        Self { mdm, patience: LOGIN_PATIENCE }
+    pub(crate) const fn unauthenticated(mdm: MdmClient) -> Self {
+        Self { mdm, timeouts: LOGIN_TIMEOUT }
     }
 
     /// Sends a read-only call to the leader.
@@ -73,7 +74,7 @@ impl Caller {
         F: Fn(Connection) -> Fut + Sync,
         Fut: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        self.mdm.read(self.patience, call).await
+        self.mdm.read(self.timeouts, call).await
     }
 
     /// Sends a mutating call, which is executed exactly once.
@@ -83,7 +84,7 @@ impl Caller {
         F: Fn(Connection, RequestId) -> Fut + Sync,
         Fut: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        self.mdm.write(self.patience, call).await
+        self.mdm.write(self.timeouts, call).await
     }
 
     /// Reads from the first MDM that answers; for when there is no leader.
@@ -95,7 +96,7 @@ impl Caller {
         let mut last = Status::unavailable("no MDM is configured");
         for _ in 0..self.mdm.members().len() {
             let (endpoint, connection) = self.mdm.any_member();
-            match tokio::time::timeout(ONE_MEMBER, call(connection)).await {
+            match tokio::time::timeout(MEMBER_TIMEOUT, call(connection)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(error)) => last = error,
                 Err(_) => last = Status::unavailable(format!("{endpoint} did not answer")),
@@ -133,7 +134,7 @@ macro_rules! ask {
                 let request = request.clone();
                 async move {
                     let client = $client::new(connection);
-                    client.max_decoding_message_size($crate::cluster::MOST_ANSWER_BYTES).$method(request).await
+                    client.max_decoding_message_size($crate::cluster::MAX_RESPONSE_BYTES).$method(request).await
                 }
             })
             .await

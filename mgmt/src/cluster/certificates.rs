@@ -20,14 +20,14 @@ use tokio::{io::AsyncWriteExt as _, task::JoinHandle, time::Instant};
 use tokio_rustls::TlsConnector;
 use x509_parser::parse_x509_certificate;
 
-use super::Reading;
+use super::ClusterPoll;
 
-const PERIOD: Duration = Duration::from_secs(3_600);
+const SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Timeout for connecting and the TLS handshake.
-const ANSWER_TIME: Duration = Duration::from_secs(3);
-const AT_ONCE: usize = 16;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_PROBES: usize = 16;
 /// Maximum number of ports probed; clients come last and are skipped first.
-const MOST_PORTS: usize = 2_048;
+const MAX_PORTS: usize = 2_048;
 
 /// A certificate's validity period, in milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct Certificate {
 pub(crate) struct Certificates {
     /// The certificates last seen, including those of ports that have stopped answering.
     pub(crate) known: Vec<Certificate>,
-    /// Objects whose port has never answered; `None` until the first scan completes.
+    /// Objects whose port has never answered; `NoTls` until the first scan completes.
     unseen: Option<BTreeSet<String>>,
 }
 
@@ -53,15 +53,17 @@ impl Certificates {
         self.unseen.as_ref().is_none_or(|unseen| unseen.contains(object))
     }
 
-    pub(super) fn renew(&mut self, looks: Vec<(String, Seen)>) {
+    pub(super) fn apply_scan(&mut self, looks: Vec<(String, ProbeResult)>) {
         let before = std::mem::take(&mut self.known).into_iter().map(|one| (one.object.clone(), one));
         let (mut before, mut unseen): (BTreeMap<_, _>, _) = (before.collect(), BTreeSet::new());
         for (object, seen) in looks {
             match (seen, before.remove(&object)) {
-                (Seen::Until { from_ms, until_ms }, _) => self.known.push(Certificate { object, from_ms, until_ms }),
-                (Seen::None, _) => {}
-                (Seen::Silence, Some(known)) => self.known.push(known),
-                (Seen::Silence, None) => drop(unseen.insert(object)),
+                (ProbeResult::Certificate { from_ms, until_ms }, _) => {
+                    self.known.push(Certificate { object, from_ms, until_ms })
+                }
+                (ProbeResult::NoTls, _) => {}
+                (ProbeResult::NoResponse, Some(known)) => self.known.push(known),
+                (ProbeResult::NoResponse, None) => drop(unseen.insert(object)),
             }
         }
         self.unseen = Some(unseen);
@@ -70,50 +72,50 @@ impl Certificates {
 
 /// The result of probing one port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Seen {
+pub(super) enum ProbeResult {
     /// A certificate.
-    Until { from_ms: u64, until_ms: u64 },
+    Certificate { from_ms: u64, until_ms: u64 },
     /// The port answers without TLS.
-    None,
+    NoTls,
     /// The port did not answer, or did not finish the handshake.
-    Silence,
+    NoResponse,
 }
 
 /// Probes certificates in the background, so that polls of the cluster never wait.
 pub(crate) struct CertificateReader {
-    own: (String, Endpoint),
+    own_port: (String, Endpoint),
     tls: TlsContext,
-    looked_at: Option<Instant>,
-    looking: Option<JoinHandle<Vec<(String, Seen)>>>,
+    last_scan: Option<Instant>,
+    scan_task: Option<JoinHandle<Vec<(String, ProbeResult)>>>,
     latest: Certificates,
 }
 
 impl CertificateReader {
     /// `name` is the console's, and `listen` its own port.
     pub(crate) fn new(name: &str, listen: &Endpoint, tls: &TlsContext) -> Self {
-        let own = (format!("console {name}"), listen.on_this_host());
-        Self { own, tls: tls.clone(), looked_at: None, looking: None, latest: Certificates::default() }
+        let own_port = (format!("console {name}"), listen.wildcard_to_loopback());
+        Self { own_port, tls: tls.clone(), last_scan: None, scan_task: None, latest: Certificates::default() }
     }
 
     /// Returns the latest results, and starts a new scan if one is due.
-    pub(crate) async fn latest(&mut self, reading: &Reading) -> Certificates {
-        if let Some(looking) = self.looking.take_if(|looking| looking.is_finished())
+    pub(crate) async fn latest(&mut self, reading: &ClusterPoll) -> Certificates {
+        if let Some(looking) = self.scan_task.take_if(|looking| looking.is_finished())
             && let Ok(looks) = looking.await
         {
-            self.latest.renew(looks);
+            self.latest.apply_scan(looks);
         }
-        if self.looking.is_none() && self.looked_at.is_none_or(|at| at.elapsed() >= PERIOD) {
-            self.looked_at = Some(Instant::now());
+        if self.scan_task.is_none() && self.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL) {
+            self.last_scan = Some(Instant::now());
             let mut ports = ports(reading);
-            ports.push(self.own.clone());
-            self.looking = Some(tokio::spawn(look_at(ports, self.tls.clone())));
+            ports.push(self.own_port.clone());
+            self.scan_task = Some(tokio::spawn(probe_all(ports, self.tls.clone())));
         }
         self.latest.clone()
     }
 }
 
 /// One port of each process.
-fn ports(reading: &Reading) -> Vec<(String, Endpoint)> {
+fn ports(reading: &ClusterPoll) -> Vec<(String, Endpoint)> {
     let members = reading.status.members.iter();
     let members = members.map(|member| (format!("mdm {}", member.id), member.addresses.as_ref().map(|at| &at.api)));
     let servers = reading.servers.iter().filter_map(|row| row.sds.as_ref());
@@ -121,38 +123,38 @@ fn ports(reading: &Reading) -> Vec<(String, Endpoint)> {
     let clients = reading.clients.iter().filter_map(|row| row.sdc.as_ref());
     let clients = clients.map(|sdc| (format!("sdc {}", sdc.name), sdc.addresses.as_ref().map(|at| &at.management)));
     let all = members.chain(servers).chain(clients);
-    all.filter_map(|(object, address)| Some((object, address?.parse().ok()?))).take(MOST_PORTS).collect()
+    all.filter_map(|(object, address)| Some((object, address?.parse().ok()?))).take(MAX_PORTS).collect()
 }
 
-async fn look_at(ports: Vec<(String, Endpoint)>, tls: TlsContext) -> Vec<(String, Seen)> {
+async fn probe_all(ports: Vec<(String, Endpoint)>, tls: TlsContext) -> Vec<(String, ProbeResult)> {
     let tls = &tls;
-    let looks = ports.into_iter().map(|(object, endpoint)| async move { (object, seen_at(&endpoint, tls).await) });
-    stream::iter(looks).buffer_unordered(AT_ONCE).collect().await
+    let looks = ports.into_iter().map(|(object, endpoint)| async move { (object, probe_port(&endpoint, tls).await) });
+    stream::iter(looks).buffer_unordered(MAX_CONCURRENT_PROBES).collect().await
 }
 
-async fn seen_at(endpoint: &Endpoint, tls: &TlsContext) -> Seen {
+async fn probe_port(endpoint: &Endpoint, tls: &TlsContext) -> ProbeResult {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let look = Arc::new(Look { provider, shown: Mutex::default() });
-    let greeted = tokio::time::timeout(ANSWER_TIME, greet(endpoint, &look, tls)).await;
+    let look = Arc::new(RecordingVerifier { provider, presented: Mutex::default() });
+    let greeted = tokio::time::timeout(PROBE_TIMEOUT, handshake(endpoint, &look, tls)).await;
     // A presented certificate counts even if the connection then failed.
-    if let Some(shown) = look.shown.lock().expect("no code panics while it holds this lock").take() {
-        let Ok((_, certificate)) = parse_x509_certificate(&shown) else { return Seen::None };
+    if let Some(shown) = look.presented.lock().expect("no code panics while it holds this lock").take() {
+        let Ok((_, certificate)) = parse_x509_certificate(&shown) else { return ProbeResult::NoTls };
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         let validity = certificate.validity();
-        return Seen::Until {
+        return ProbeResult::Certificate {
             from_ms: ms(validity.not_before.timestamp()),
             until_ms: ms(validity.not_after.timestamp()),
         };
     }
     match greeted {
         // The reply was not TLS.
-        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => Seen::None,
-        Ok(_) | Err(_) => Seen::Silence,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => ProbeResult::NoTls,
+        Ok(_) | Err(_) => ProbeResult::NoResponse,
     }
 }
 
 /// Completes a TLS handshake and closes. The peer would record an aborted handshake as a rejected caller.
-async fn greet(endpoint: &Endpoint, look: &Arc<Look>, tls: &TlsContext) -> io::Result<()> {
+async fn handshake(endpoint: &Endpoint, look: &Arc<RecordingVerifier>, tls: &TlsContext) -> io::Result<()> {
     let config = ClientConfig::builder_with_provider(Arc::clone(&look.provider)).with_safe_default_protocol_versions();
     let verifier = Arc::clone(look) as Arc<dyn ServerCertVerifier>;
     let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
@@ -170,12 +172,12 @@ async fn greet(endpoint: &Endpoint, look: &Arc<Look>, tls: &TlsContext) -> io::R
 
 /// A verifier that records and accepts any certificate: expired ones must be seen, and no data is sent to the peer.
 #[derive(Debug)]
-struct Look {
+struct RecordingVerifier {
     provider: Arc<CryptoProvider>,
-    shown: Mutex<Option<CertificateDer<'static>>>,
+    presented: Mutex<Option<CertificateDer<'static>>>,
 }
 
-impl ServerCertVerifier for Look {
+impl ServerCertVerifier for RecordingVerifier {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,
@@ -184,7 +186,7 @@ impl ServerCertVerifier for Look {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        *self.shown.lock().expect("no code panics while it holds this lock") = Some(shown.clone().into_owned());
+        *self.presented.lock().expect("no code panics while it holds this lock") = Some(shown.clone().into_owned());
         Ok(ServerCertVerified::assertion())
     }
 
@@ -221,7 +223,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_end_of_a_certificate_is_seen_at_its_port_also_when_it_is_over() {
+    async fn a_probe_reads_the_expiry_even_of_an_expired_certificate() {
         let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
         (params.not_before, params.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2001, 1, 31));
         let key = KeyPair::generate().unwrap();
@@ -246,24 +248,27 @@ mod tests {
             drop(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await);
         });
         tokio::spawn(async move { drop(dead.accept().await.unwrap()) });
-        let mut seen = look_at(ports.to_vec(), TlsContext::plaintext()).await;
+        let mut seen = probe_all(ports.to_vec(), TlsContext::plaintext()).await;
         seen.sort_by(|(one, _), (other, _)| one.cmp(other));
-        let ended = Seen::Until { from_ms: 978_307_200_000, until_ms: 980_899_200_000 };
-        assert_eq!(seen.into_iter().map(|(_, seen)| seen).collect::<Vec<_>>(), [ended, Seen::None, Seen::Silence]);
+        let ended = ProbeResult::Certificate { from_ms: 978_307_200_000, until_ms: 980_899_200_000 };
+        assert_eq!(
+            seen.into_iter().map(|(_, seen)| seen).collect::<Vec<_>>(),
+            [ended, ProbeResult::NoTls, ProbeResult::NoResponse]
+        );
         greeted.await.unwrap().expect("nobody has to note a refused caller");
     }
 
     #[test]
     fn a_port_that_does_not_answer_keeps_its_certificate() {
-        let (mut certificates, shown) = (Certificates::default(), Seen::Until { from_ms: 1, until_ms: 2 });
+        let (mut certificates, shown) = (Certificates::default(), ProbeResult::Certificate { from_ms: 1, until_ms: 2 });
         let looks = |one, other| vec![("sds s1".to_owned(), one), ("sds s2".to_owned(), other)];
         let unknown = |certificates: &Certificates| ["sds s1", "sds s2"].map(|object| certificates.is_unknown(object));
         assert_eq!(unknown(&certificates), [true, true], "nobody has looked");
-        certificates.renew(looks(shown, Seen::Silence));
+        certificates.apply_scan(looks(shown, ProbeResult::NoResponse));
         assert_eq!((certificates.known.len(), unknown(&certificates)), (1, [false, true]));
-        certificates.renew(looks(Seen::Silence, Seen::None));
+        certificates.apply_scan(looks(ProbeResult::NoResponse, ProbeResult::NoTls));
         assert_eq!((certificates.known.len(), unknown(&certificates)), (1, [false, false]));
-        certificates.renew(looks(Seen::None, Seen::None));
+        certificates.apply_scan(looks(ProbeResult::NoTls, ProbeResult::NoTls));
         assert_eq!((certificates.known.len(), unknown(&certificates)), (0, [false, false]));
     }
 }

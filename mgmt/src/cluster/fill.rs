@@ -5,32 +5,32 @@ use std::collections::BTreeMap;
 use pflex_common::net::TlsContext;
 use pflex_proto::pb::{SdsRow, SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient};
 
-use super::ports::Ports;
+use super::ports::ManagementPorts;
 use crate::show;
 
 /// The maximum number of servers in a cluster.
-const MOST_SERVERS: usize = 2_048;
+const MAX_SERVERS: usize = 2_048;
 
 /// Percent of space used, by device id. Unreported devices are absent.
-pub(crate) type Fill = BTreeMap<u32, u64>;
+pub(crate) type DeviceUsage = BTreeMap<u32, u64>;
 
 /// Polls the servers for device utilisation.
 #[derive(Debug, Default)]
-pub(super) struct FillReader {
-    ports: Ports<MOST_SERVERS>,
+pub(super) struct DeviceUsageReader {
+    ports: ManagementPorts<MAX_SERVERS>,
 }
 
-impl FillReader {
-    pub(super) async fn read(&mut self, servers: &[SdsRow], tls: &TlsContext) -> Fill {
+impl DeviceUsageReader {
+    pub(super) async fn read(&mut self, servers: &[SdsRow], tls: &TlsContext) -> DeviceUsage {
         let alive = servers.iter().filter_map(|row| row.sds.as_ref()).filter(|sds| sds.alive);
-        let whom = alive.filter_map(|sds| Some((sds.name.as_str(), sds.addresses.as_ref()?)));
+        let components = alive.filter_map(|sds| Some((sds.name.as_str(), sds.addresses.as_ref()?)));
         let ask = async |channel| SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await;
-        let answers = self.ports.ask(whom, tls, ask).await;
-        answers.said.iter().flat_map(|(_, stats)| fill_of(stats)).collect()
+        let answers = self.ports.query(components, tls, ask).await;
+        answers.replies.iter().flat_map(|(_, stats)| usage_percentages(stats)).collect()
     }
 }
 
-fn fill_of(stats: &SdsStats) -> impl Iterator<Item = (u32, u64)> {
+fn usage_percentages(stats: &SdsStats) -> impl Iterator<Item = (u32, u64)> {
     // A device that is not open yet reports no capacity and must not appear empty.
     let open = stats.devices.iter().filter(|device| device.capacity_bytes > 0);
     open.map(|device| (device.device_id, show::percent(device.used_bytes, device.capacity_bytes)))
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_is_not_open_is_not_called_empty() {
+    fn a_closed_device_is_not_reported_as_empty() {
         let device = |device_id, used_bytes, capacity_bytes| DeviceStats {
             device_id,
             used_bytes,
@@ -51,6 +51,6 @@ mod tests {
             ..Default::default()
         };
         let stats = SdsStats { devices: vec![device(1, 62, 100), device(2, 0, 0)], ..Default::default() };
-        assert_eq!(fill_of(&stats).collect::<Vec<_>>(), [(1, 62)]);
+        assert_eq!(usage_percentages(&stats).collect::<Vec<_>>(), [(1, 62)]);
     }
 }

@@ -8,14 +8,14 @@ use std::{
 use pflex_common::{histogram::Snapshot, net::TlsContext};
 use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
 
-use super::ports::{Answers, Ports};
+use super::ports::{ManagementPorts, QueryResults};
 
 /// Maximum number of clients polled; totals omit the rest.
-const MOST_CLIENTS: usize = 1_024;
+const MAX_CLIENTS: usize = 1_024;
 /// Maximum number of cached latency histograms; beyond it the cache is cleared.
-const MOST_COUNTED: usize = 65_536;
+const MAX_HISTOGRAMS: usize = 65_536;
 /// Number of busiest volumes shown on the overview.
-const BUSIEST: usize = 8;
+const BUSIEST_VOLUMES: usize = 8;
 
 /// One volume on one client.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,7 +39,7 @@ pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
 
 /// IO totals over all clients.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Io {
+pub(crate) struct IoTotals {
     pub(crate) reads_per_second: f64,
     pub(crate) writes_per_second: f64,
     pub(crate) read_bytes_per_second: f64,
@@ -56,27 +56,27 @@ pub(crate) struct Io {
 /// Polls the clients for IO statistics.
 #[derive(Default)]
 pub(crate) struct IoReader {
-    ports: Ports<MOST_CLIENTS>,
+    ports: ManagementPorts<MAX_CLIENTS>,
     /// The last latency histogram of each (client, volume).
     latencies: HashMap<(String, String), Snapshot>,
 }
 
 impl IoReader {
-    pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> Io {
+    pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> IoTotals {
         let active = clients.iter().filter(|row| row.status == "ACTIVE").filter_map(|row| row.sdc.as_ref());
-        let whom = active.filter_map(|sdc| Some((sdc.name.as_str(), sdc.addresses.as_ref()?)));
+        let components = active.filter_map(|sdc| Some((sdc.name.as_str(), sdc.addresses.as_ref()?)));
         let ask = async |channel| SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await;
-        let answers = self.ports.ask(whom, tls, ask).await;
-        if self.latencies.len() > MOST_COUNTED {
+        let answers = self.ports.query(components, tls, ask).await;
+        if self.latencies.len() > MAX_HISTOGRAMS {
             self.latencies.clear();
         }
-        self.sum_up(&answers)
+        self.aggregate(&answers)
     }
 
-    fn sum_up(&mut self, answers: &Answers<SdcStats>) -> Io {
-        let mut io = Io { unanswered: answers.unanswered, traffic: traffic(answers), ..Io::default() };
+    fn aggregate(&mut self, answers: &QueryResults<SdcStats>) -> IoTotals {
+        let mut io = IoTotals { unanswered: answers.unanswered, traffic: traffic(answers), ..IoTotals::default() };
         let volumes =
-            answers.said.iter().flat_map(|(name, stats)| stats.volumes.iter().map(move |volume| (name, volume)));
+            answers.replies.iter().flat_map(|(name, stats)| stats.volumes.iter().map(move |volume| (name, volume)));
         for (name, volume) in volumes.clone() {
             io.reads_per_second += volume.reads_per_second;
             io.writes_per_second += volume.writes_per_second;
@@ -92,22 +92,23 @@ impl IoReader {
         }
         io.busiest.retain(|volume| volume.bytes_per_second > 0.0);
         io.busiest.sort_by(|a, b| b.bytes_per_second.total_cmp(&a.bytes_per_second));
-        io.busiest.truncate(BUSIEST);
+        io.busiest.truncate(BUSIEST_VOLUMES);
         // A first histogram covers an unknown interval, so it only serves as a baseline.
         let lately = volumes.filter_map(|(name, volume)| {
-            let now = merged(volume.latencies.iter().filter(|latency| latency.of != "flush").map(counted));
+            let now =
+                merge_histograms(volume.latencies.iter().filter(|latency| latency.of != "flush").map(to_histogram));
             let before = self.latencies.insert((name.clone(), volume.name.clone()), now.clone())?;
             Some(now.since(&before))
         });
-        let lately = merged(lately);
+        let lately = merge_histograms(lately);
         (io.p50_us, io.p99_us) = (lately.quantile_us(0.5), lately.quantile_us(0.99));
         io
     }
 }
 
-fn traffic(answers: &Answers<SdcStats>) -> Traffic {
+fn traffic(answers: &QueryResults<SdcStats>) -> Traffic {
     let mut traffic = HashMap::new();
-    for (_, stats) in &answers.said {
+    for (_, stats) in &answers.replies {
         for volume in &stats.volumes {
             let reads = Rate { requests: volume.reads_per_second, bytes: volume.read_bytes_per_second };
             let writes = Rate { requests: volume.writes_per_second, bytes: volume.written_bytes_per_second };
@@ -117,13 +118,13 @@ fn traffic(answers: &Answers<SdcStats>) -> Traffic {
     Arc::new(traffic)
 }
 
-fn counted(latency: &Latency) -> Snapshot {
+fn to_histogram(latency: &Latency) -> Snapshot {
     let buckets = latency.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
     Snapshot { sum_us: latency.sum_us, buckets }
 }
 
 /// Merges histograms.
-fn merged(parts: impl Iterator<Item = Snapshot>) -> Snapshot {
+fn merge_histograms(parts: impl Iterator<Item = Snapshot>) -> Snapshot {
     let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
     let mut sum_us = 0_u64;
     for part in parts {
@@ -155,14 +156,14 @@ mod tests {
         };
         let answer = |count, unanswered| {
             let volumes = vec![volume("a", 1.0, count), volume("b", 2.0, 0), volume("idle", 0.0, 0)];
-            Answers { said: vec![("sdc1".to_owned(), SdcStats { volumes, ..Default::default() })], unanswered }
+            QueryResults { replies: vec![("sdc1".to_owned(), SdcStats { volumes, ..Default::default() })], unanswered }
         };
         let mut reader = IoReader::default();
-        let io = reader.sum_up(&answer(0, 1));
+        let io = reader.aggregate(&answer(0, 1));
         assert_eq!((io.p50_us, io.unanswered, io.read_bytes_per_second), (None, 1, 3.0), "nobody knows since when");
         assert_eq!(io.busiest.iter().map(|volume| volume.volume.as_str()).collect::<Vec<_>>(), ["b", "a"]);
-        assert_eq!(reader.sum_up(&answer(1, 0)).p50_us, Some(900), "only what is new counts");
-        assert_eq!(reader.sum_up(&Answers { said: Vec::new(), unanswered: 1 }).unanswered, 1);
-        assert_eq!(reader.sum_up(&answer(1, 0)).p50_us, None, "who was away does not count with its whole past");
+        assert_eq!(reader.aggregate(&answer(1, 0)).p50_us, Some(900), "only what is new counts");
+        assert_eq!(reader.aggregate(&QueryResults { replies: Vec::new(), unanswered: 1 }).unanswered, 1);
+        assert_eq!(reader.aggregate(&answer(1, 0)).p50_us, None, "who was away does not count with its whole past");
     }
 }

@@ -1,4 +1,4 @@
-//! The console's gRPC access to the cluster: a shared [`Reading`] every few seconds ([`monitor`]), and calls on behalf
+//! The console's gRPC access to the cluster: a shared [`ClusterPoll`] every few seconds ([`monitor`]), and calls on behalf
 //! of one user ([`caller`]).
 
 mod caller;
@@ -9,9 +9,9 @@ mod monitor;
 mod ports;
 mod reading;
 
-pub(crate) use caller::{Caller, MOST_ANSWER_BYTES, ask, change, explain, is_logged_out};
+pub(crate) use caller::{Caller, MAX_RESPONSE_BYTES, ask, change, explain, is_logged_out};
 pub(crate) use certificates::{Certificate, CertificateReader, Certificates};
-pub(crate) use fill::Fill;
-pub(crate) use io::{Io, Rate, Traffic, VolumeIo};
-pub(crate) use monitor::{MOST_UNTOLD, Monitor, READING_PATIENCE, View};
-pub(crate) use reading::Reading;
+pub(crate) use fill::DeviceUsage;
+pub(crate) use io::{IoTotals, Rate, Traffic, VolumeIo};
+pub(crate) use monitor::{ClusterView, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT};
+pub(crate) use reading::ClusterPoll;

@@ -25,45 +25,47 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
-use super::{Caller, CertificateReader, Fill, Io, Reading, ask, explain, fill::FillReader, io::IoReader};
+use super::{
+    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, ask, explain, fill::DeviceUsageReader, io::IoReader,
+};
 use crate::{
-    alert::{Alert, Change, Finding, Ledger, Rule, Severity, findings},
+    alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
     samples::{Metric, TIERS},
     show,
     store::Store,
 };
 
-const PERIOD: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Debounce delay: a burst of map changes causes one poll.
-const CALM: Duration = Duration::from_millis(300);
+const DEBOUNCE: Duration = Duration::from_millis(300);
 /// Timeout of a whole poll; a slower leader is shown as unresponsive.
-const READING_TIME: Duration = Duration::from_millis(2_500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Deadline of each call within a poll.
-pub(crate) const READING_PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const POLL_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the cluster may be unresponsive before an alert; a Raft election takes less.
 const ALERT_AFTER_MS: u64 = 10_000;
 const AUDIT_PERIOD: Duration = Duration::from_secs(600);
 /// The value of [`Metric::Health`] when no leader answered.
-const UNANSWERED: f64 = 3.0;
+const HEALTH_UNRESPONSIVE: f64 = 3.0;
 /// Capacity of the notification queue. On overflow the newest changes are dropped; the pages still show them.
-pub(crate) const MOST_UNTOLD: usize = 1_024;
+pub(crate) const MAX_QUEUED_NOTIFICATIONS: usize = 1_024;
 
 /// What the console shows now.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct View {
-    /// The last successful poll; `None` before the first.
-    pub(crate) reading: Option<Arc<Reading>>,
+pub(crate) struct ClusterView {
+    /// The last successful poll; `NoTls` before the first.
+    pub(crate) reading: Option<Arc<ClusterPoll>>,
     pub(crate) read_at_ms: u64,
     /// Since when polls have been failing, and why.
-    pub(crate) silent: Option<(u64, String)>,
-    pub(crate) measured: Measured,
+    pub(crate) unresponsive: Option<(u64, String)>,
+    pub(crate) stats: ComponentStats,
     pub(crate) alerts: Vec<Alert>,
 }
 
-impl View {
-    /// Returns how long the cluster has been unresponsive; `None` if it answers or an election could explain the gap.
-    pub(crate) fn silent_ms(&self, now_ms: u64) -> Option<u64> {
-        let silent_ms = self.silent.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));
+impl ClusterView {
+    /// Returns how long the cluster has been unresponsive; `NoTls` if it answers or an election could explain the gap.
+    pub(crate) fn unresponsive_ms(&self, now_ms: u64) -> Option<u64> {
+        let silent_ms = self.unresponsive.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));
         silent_ms.filter(|silent_ms| *silent_ms >= ALERT_AFTER_MS)
     }
 }
@@ -71,55 +73,55 @@ impl View {
 /// Statistics from servers and clients. Collected apart from the poll, so that unresponsive ones do not delay health
 /// updates.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Measured {
-    pub(crate) io: Io,
-    pub(crate) fill: Arc<Fill>,
+pub(crate) struct ComponentStats {
+    pub(crate) io: IoTotals,
+    pub(crate) device_usage: Arc<DeviceUsage>,
 }
 
 #[derive(Default)]
-struct Meter {
+struct StatsCollector {
     clients: IoReader,
-    servers: FillReader,
+    servers: DeviceUsageReader,
 }
 
-impl Meter {
-    async fn read(&mut self, reading: &Reading, tls: &TlsContext) -> Measured {
+impl StatsCollector {
+    async fn read(&mut self, reading: &ClusterPoll, tls: &TlsContext) -> ComponentStats {
         let (io, fill) =
             tokio::join!(self.clients.read(&reading.clients, tls), self.servers.read(&reading.servers, tls));
-        Measured { io, fill: Arc::new(fill) }
+        ComponentStats { io, device_usage: Arc::new(fill) }
     }
 }
 
 /// Handle to the cluster monitor. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Monitor {
-    view: watch::Sender<Arc<View>>,
-    ledger: Arc<tokio::sync::Mutex<Ledger>>,
+    view: watch::Sender<Arc<ClusterView>>,
+    tracker: Arc<tokio::sync::Mutex<AlertTracker>>,
     store: Store,
-    told: mpsc::Sender<Change>,
+    notifications: mpsc::Sender<AlertChange>,
 }
 
 impl Monitor {
-    pub(crate) fn new(store: Store, ledger: Ledger, told: mpsc::Sender<Change>) -> Self {
-        let view = View { alerts: ledger.open(), ..View::default() };
-        let ledger = Arc::new(tokio::sync::Mutex::new(ledger));
-        Self { view: watch::Sender::new(Arc::new(view)), ledger, store, told }
+    pub(crate) fn new(store: Store, tracker: AlertTracker, notifications: mpsc::Sender<AlertChange>) -> Self {
+        let view = ClusterView { alerts: tracker.open_alerts(), ..ClusterView::default() };
+        let tracker = Arc::new(tokio::sync::Mutex::new(tracker));
+        Self { view: watch::Sender::new(Arc::new(view)), tracker, store, notifications }
     }
 
-    pub(crate) fn view(&self) -> Arc<View> {
+    pub(crate) fn view(&self) -> Arc<ClusterView> {
         self.view.borrow().clone()
     }
 
-    pub(crate) fn follow(&self) -> watch::Receiver<Arc<View>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.view.subscribe()
     }
 
     /// Acknowledges an alert. Returns `false` if it is not open.
     pub(crate) async fn acknowledge(&self, id: u64, who: &str) -> bool {
-        let mut ledger = self.ledger.lock().await;
-        let change = ledger.acknowledge(id, who, show::now_ms());
+        let mut tracker = self.tracker.lock().await;
+        let change = tracker.acknowledge(id, who, show::now_ms());
         let found = change.is_some();
-        self.note(&ledger, change.into_iter().collect()).await;
+        self.record_changes(&tracker, change.into_iter().collect()).await;
         found
     }
 
@@ -132,32 +134,32 @@ impl Monitor {
         shutdown: Shutdown,
     ) {
         let mut map = map::watch(mdm, ComponentKind::Mgmt, 0, shutdown.clone());
-        let mut ticks = interval(PERIOD);
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let sample_period = Duration::from_secs(TIERS[0].span_s);
         let (mut audited, mut sampled) = (None::<(Instant, u64)>, None::<Instant>);
-        let mut meter = Some(Meter::default());
-        let mut measuring: JoinSet<(Meter, Measured)> = JoinSet::new();
+        let mut meter = Some(StatsCollector::default());
+        let mut measuring: JoinSet<(StatsCollector, ComponentStats)> = JoinSet::new();
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 _ = ticks.tick() => {}
-                changed = map.changed(), if map.has_changed().is_ok() => if changed.is_ok() { sleep(CALM).await },
+                changed = map.changed(), if map.has_changed().is_ok() => if changed.is_ok() { sleep(DEBOUNCE).await },
             }
-            let taken = timeout(READING_TIME, Reading::take(&caller)).await;
+            let taken = timeout(POLL_TIMEOUT, ClusterPoll::fetch(&caller)).await;
             let mut reading = match taken {
                 Ok(Ok(reading)) => reading,
                 Ok(Err(error)) => {
-                    self.silent(&caller, said(&error)).await;
+                    self.handle_poll_failure(&caller, describe_poll_error(&error)).await;
                     continue;
                 }
                 Err(_) => {
-                    self.silent(&caller, "polling the MDMs timed out".to_owned()).await;
+                    self.handle_poll_failure(&caller, "polling the MDMs timed out".to_owned()).await;
                     continue;
                 }
             };
             if let Some(map) = &*map.borrow_and_update() {
-                reading.count_single_copies(map);
+                reading.count_single_replica_pgs(map);
             }
             if audited.is_none_or(|(at, _)| at.elapsed() >= AUDIT_PERIOD)
                 && let Ok(audit) = ask!(caller, TokensClient.audit(AuditTokensRequest::default()))
@@ -167,9 +169,9 @@ impl Monitor {
             reading.audit_broken_at = audited.map_or(0, |(_, broken_at)| broken_at);
             reading.certificates = certificates.latest(&reading).await;
             if let Ok(cluster) = ClusterId::from_slice(&reading.status.cluster_id) {
-                telemetry::describe(telemetry::CLUSTER, cluster);
+                telemetry::set_attribute(telemetry::CLUSTER, cluster);
             }
-            let mut measured = self.view().measured.clone();
+            let mut measured = self.view().stats.clone();
             if let Some(done) = measuring.try_join_next() {
                 // If the measuring task failed, continue with a fresh meter.
                 let (idle, latest) = done.unwrap_or_default();
@@ -192,71 +194,72 @@ impl Monitor {
         }
     }
 
-    async fn publish(&self, reading: Arc<Reading>, measured: Measured) {
+    async fn publish(&self, reading: Arc<ClusterPoll>, stats: ComponentStats) {
         let now_ms = show::now_ms();
-        let mut ledger = self.ledger.lock().await;
-        let mut found = findings(&reading, |rule, object| ledger.is_open(rule, object));
+        let mut tracker = self.tracker.lock().await;
+        let mut found = findings(&reading, |rule, object| tracker.is_open(rule, object));
         // Keep alerts for certificates not probed yet, or each console restart would resolve and raise them again.
-        let before = ledger.open().into_iter().map(|alert| alert.finding);
+        let before = tracker.open_alerts().into_iter().map(|alert| alert.finding);
         found.extend(
             before.filter(|finding| {
                 finding.rule == Rule::Certificate && reading.certificates.is_unknown(&finding.object)
             }),
         );
-        let changes = ledger.settle(found, now_ms);
+        let changes = tracker.apply_findings(found, now_ms);
         self.view.send_modify(|view| {
-            let alerts = ledger.open();
-            *view = Arc::new(View { reading: Some(reading), read_at_ms: now_ms, silent: None, measured, alerts });
+            let alerts = tracker.open_alerts();
+            *view =
+                Arc::new(ClusterView { reading: Some(reading), read_at_ms: now_ms, unresponsive: None, stats, alerts });
         });
-        self.note(&ledger, changes).await;
+        self.record_changes(&tracker, changes).await;
     }
 
     /// Handles a failed poll: reports the cluster as unresponsive, then shows stale status from any MDM that answers.
-    async fn silent(&self, caller: &Caller, why: String) {
+    async fn handle_poll_failure(&self, caller: &Caller, why: String) {
         let now_ms = show::now_ms();
-        let since_ms = self.view().silent.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
+        let since_ms = self.view().unresponsive.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
         {
-            let mut ledger = self.ledger.lock().await;
+            let mut tracker = self.tracker.lock().await;
             let is_long = now_ms.saturating_sub(since_ms) >= ALERT_AFTER_MS;
             let text = format!("{why}; no changes are possible, and the console may show outdated data");
             let finding = Finding { rule: Rule::Silent, object: "cluster".into(), severity: Severity::Critical, text };
-            let change = if is_long { ledger.find(finding, now_ms) } else { None };
-            self.change_view(|view| view.silent = Some((since_ms, why)));
-            self.note(&ledger, change.into_iter().collect()).await;
+            let change = if is_long { tracker.raise_or_update(finding, now_ms) } else { None };
+            self.update_view(|view| view.unresponsive = Some((since_ms, why)));
+            self.record_changes(&tracker, change.into_iter().collect()).await;
         }
-        self.keep(vec![(Metric::Health, UNANSWERED)]).await;
+        self.store_samples(vec![(Metric::Health, HEALTH_UNRESPONSIVE)]).await;
         let request = ClusterStatusRequest { stale: true };
         let known = caller.read_any(|connection| async move { ClusterClient::new(connection).status(request).await });
         if let Ok(status) = known.await {
-            self.change_view(|view| {
+            self.update_view(|view| {
                 let before = view.reading.as_deref().cloned().unwrap_or_default();
-                view.reading = Some(Arc::new(Reading { status, ..before }));
+                view.reading = Some(Arc::new(ClusterPoll { status, ..before }));
             });
         }
     }
 
-    fn change_view(&self, change: impl FnOnce(&mut View)) {
+    fn update_view(&self, change: impl FnOnce(&mut ClusterView)) {
         self.view.send_modify(|view| change(Arc::make_mut(view)));
     }
 
     /// Publishes alert changes, persists them and queues their notifications.
-    async fn note(&self, ledger: &Ledger, changes: Vec<Change>) {
+    async fn record_changes(&self, tracker: &AlertTracker, changes: Vec<AlertChange>) {
         if changes.is_empty() {
             return;
         }
-        self.change_view(|view| view.alerts = ledger.open());
+        self.update_view(|view| view.alerts = tracker.open_alerts());
         let alerts = changes.iter().map(|change| change.alert().clone()).collect();
         if let Err(error) = self.store.put_alerts(alerts).await {
             tracing::error!("cannot store alerts: {error}: {:?}", std::error::Error::source(&error));
         }
         for change in changes {
-            if self.told.try_send(change).is_err() {
+            if self.notifications.try_send(change).is_err() {
                 tracing::warn!("the notification queue is full; an alert was not sent and appears only in the console");
             }
         }
     }
 
-    async fn sample(&self, reading: &Reading, io: &Io) {
+    async fn sample(&self, reading: &ClusterPoll, io: &IoTotals) {
         let health = match reading.health() {
             "ok" => 0.0,
             "degraded" => 1.0,
@@ -273,10 +276,10 @@ impl Monitor {
         ];
         values.extend(io.p50_us.map(|us| (Metric::LatencyP50, us as f64)));
         values.extend(io.p99_us.map(|us| (Metric::LatencyP99, us as f64)));
-        self.keep(values).await;
+        self.store_samples(values).await;
     }
 
-    async fn keep(&self, values: Vec<(Metric, f64)>) {
+    async fn store_samples(&self, values: Vec<(Metric, f64)>) {
         if let Err(error) = self.store.put_samples(show::now_ms() / 1_000, values).await {
             tracing::error!("cannot store metric samples: {error}: {:?}", std::error::Error::source(&error));
         }
@@ -284,7 +287,7 @@ impl Monitor {
 }
 
 /// Formats a poll's error, without the "nothing was changed" of mutating calls.
-fn said(error: &MdmError) -> String {
+fn describe_poll_error(error: &MdmError) -> String {
     match error {
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => error.to_string(),
         MdmError::NoLeader { members, .. } => format!("no MDM leader is reachable among {members}"),
@@ -295,36 +298,36 @@ fn said(error: &MdmError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::certificates::Seen;
+    use crate::cluster::certificates::ProbeResult;
 
     #[tokio::test]
-    async fn a_certificate_alert_outlives_a_restart_until_somebody_has_looked() {
+    async fn a_certificate_alert_survives_a_restart_until_the_first_scan() {
         let (rule, severity) = (Rule::Certificate, Severity::Warning);
         let finding = Finding { rule, object: "sds s1".into(), severity, text: String::new() };
         let alert = Alert { id: 1, finding, raised_at_ms: 1, acknowledged: None, resolved_at_ms: None };
-        let (told, mut untold) = mpsc::channel(8);
-        let monitor = Monitor::new(Store::in_memory(), Ledger::new(vec![alert], 2), told);
-        let mut reading = Reading::default();
-        monitor.publish(Arc::new(reading.clone()), Measured::default()).await;
-        reading.certificates.renew(vec![("sds s1".to_owned(), Seen::Silence)]);
-        monitor.publish(Arc::new(reading.clone()), Measured::default()).await;
+        let (told, mut notification_queue) = mpsc::channel(8);
+        let monitor = Monitor::new(Store::in_memory(), AlertTracker::new(vec![alert], 2), told);
+        let mut reading = ClusterPoll::default();
+        monitor.publish(Arc::new(reading.clone()), ComponentStats::default()).await;
+        reading.certificates.apply_scan(vec![("sds s1".to_owned(), ProbeResult::NoResponse)]);
+        monitor.publish(Arc::new(reading.clone()), ComponentStats::default()).await;
         assert_eq!(monitor.view().alerts.len(), 1);
-        assert!(untold.try_recv().is_err());
-        reading.certificates.renew(vec![("sds s1".to_owned(), Seen::None)]);
-        monitor.publish(Arc::new(reading), Measured::default()).await;
-        assert!(matches!(untold.try_recv(), Ok(Change::Resolved(_))));
+        assert!(notification_queue.try_recv().is_err());
+        reading.certificates.apply_scan(vec![("sds s1".to_owned(), ProbeResult::NoTls)]);
+        monitor.publish(Arc::new(reading), ComponentStats::default()).await;
+        assert!(matches!(notification_queue.try_recv(), Ok(AlertChange::Resolved(_))));
     }
 
     #[tokio::test]
-    async fn a_time_in_which_nobody_answered_is_part_of_the_history() {
+    async fn unresponsive_periods_are_recorded_in_the_history() {
         let store = Store::in_memory();
-        let monitor = Monitor::new(store.clone(), Ledger::new(Vec::new(), 1), mpsc::channel(8).0);
-        let nobody = Caller::console(MdmClient::new("mgmt1".to_owned(), Vec::new(), &TlsContext::plaintext()));
-        monitor.silent(&nobody, "no MDM leader answers".to_owned()).await;
+        let monitor = Monitor::new(store.clone(), AlertTracker::new(Vec::new(), 1), mpsc::channel(8).0);
+        let nobody = Caller::for_console(MdmClient::new("mgmt1".to_owned(), Vec::new(), &TlsContext::plaintext()));
+        monitor.handle_poll_failure(&nobody, "no MDM leader answers".to_owned()).await;
         let points = store.points(TIERS[0], Metric::Health, 0).await.unwrap();
-        assert_eq!(points.iter().map(|point| point.most).collect::<Vec<_>>(), [UNANSWERED]);
+        assert_eq!(points.iter().map(|point| point.peak).collect::<Vec<_>>(), [HEALTH_UNRESPONSIVE]);
         let view = monitor.view();
-        assert!(view.silent.is_some() && view.silent_ms(show::now_ms()).is_none(), "it may be an election");
-        assert!(view.silent_ms(show::now_ms() + ALERT_AFTER_MS).is_some());
+        assert!(view.unresponsive.is_some() && view.unresponsive_ms(show::now_ms()).is_none(), "it may be an election");
+        assert!(view.unresponsive_ms(show::now_ms() + ALERT_AFTER_MS).is_some());
     }
 }

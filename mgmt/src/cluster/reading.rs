@@ -14,11 +14,11 @@ use super::{Caller, Certificates, ask};
 use crate::show;
 
 /// Events on the overview.
-const LAST_EVENTS: u32 = 12;
+const RECENT_EVENTS: u32 = 12;
 
 /// The cluster's state as read from the MDM leader in one poll.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reading {
+pub(crate) struct ClusterPoll {
     pub(crate) status: ClusterStatus,
     pub(crate) domains: Vec<Domain>,
     pub(crate) fault_sets: Vec<FaultSetRow>,
@@ -30,7 +30,7 @@ pub(crate) struct Reading {
     pub(crate) events: Vec<Event>,
     pub(crate) volumes: u64,
     /// Number of placement groups with only one in-sync replica, by pool id.
-    pub(crate) single_copies: BTreeMap<u32, usize>,
+    pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
     /// The first token audit record that breaks the hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
     pub(crate) certificates: Certificates,
@@ -38,11 +38,11 @@ pub(crate) struct Reading {
     pub(crate) taken_at_ms: u64,
 }
 
-impl Reading {
+impl ClusterPoll {
     /// Polls the MDM leader.
-    pub(crate) async fn take(caller: &Caller) -> Result<Self, MdmError> {
+    pub(crate) async fn fetch(caller: &Caller) -> Result<Self, MdmError> {
         let all = ListRequest::default;
-        let events = ListEventsRequest { limit: LAST_EVENTS, ..Default::default() };
+        let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
         // Status is read last, so that health is never older than the lists that explain it.
         let domains = ask!(caller, AdminClient.list_domains(all()))?.domains;
@@ -72,10 +72,10 @@ impl Reading {
     }
 
     /// Counts the placement groups with one in-sync replica, which only the cluster map shows.
-    pub(crate) fn count_single_copies(&mut self, map: &ClusterMap) {
-        self.single_copies.clear();
+    pub(crate) fn count_single_replica_pgs(&mut self, map: &ClusterMap) {
+        self.single_replica_pgs.clear();
         for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {
-            *self.single_copies.entry(group.pg.pool.0).or_default() += 1;
+            *self.single_replica_pgs.entry(group.pg.pool.0).or_default() += 1;
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use pflex_common::mdm::Patience;
+use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
     pb::{
         self, ListRequest, UserRole, admin_client::AdminClient, cluster_client::ClusterClient,
@@ -25,25 +25,26 @@ use crate::{
 
 /// Cinder times out after 30 s. One attempt may spend a second on an unresponsive MDM and another on an unresponsive
 /// server.
-pub(super) const PATIENCE: Patience = Patience { deadline: Duration::from_secs(25), attempt: Duration::from_secs(4) };
+pub(super) const CALL_TIMEOUTS: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(25), attempt: Duration::from_secs(4) };
 
 /// Label keys for PowerFlex attributes that clients set and compare but pflex does not use.
 pub(super) mod label {
     /// A device's name.
-    pub(in crate::gateway) const NAME: &str = "powerflex.name";
+    pub(in crate::gateway) const NAME_LABEL: &str = "powerflex.name";
     /// A pool's or device's media type.
-    pub(in crate::gateway) const MEDIA_TYPE: &str = "powerflex.media-type";
+    pub(in crate::gateway) const MEDIA_TYPE_LABEL: &str = "powerflex.media-type";
     /// An SDS's comma-separated addresses, until its process registers.
-    pub(in crate::gateway) const IPS: &str = "powerflex.ips";
+    pub(in crate::gateway) const IPS_LABEL: &str = "powerflex.ips";
     /// An SDS's port, until its process registers.
-    pub(in crate::gateway) const PORT: &str = "powerflex.port";
+    pub(in crate::gateway) const PORT_LABEL: &str = "powerflex.port";
     /// On a clone that emulates a snapshot of a read-only snapshot: the source snapshot's number.
-    pub(in crate::gateway) const ANCESTOR: &str = "powerflex.ancestor";
+    pub(in crate::gateway) const ANCESTOR_LABEL: &str = "powerflex.ancestor";
     /// Marks a schedule whose snapshots may be mapped read-write.
-    pub(in crate::gateway) const WRITABLE: &str = "powerflex.writable";
+    pub(in crate::gateway) const WRITABLE_LABEL: &str = "powerflex.writable";
 }
 
-pub(super) struct Call {
+pub(super) struct RequestContext {
     pub(super) app: Arc<App>,
     pub(super) caller: Caller,
     pub(super) role: UserRole,
@@ -68,7 +69,7 @@ impl Properties {
 
     /// Returns the id of the volume that this snapshot was taken from.
     pub(super) fn ancestor(&self, volume: &pb::Volume) -> Option<Id> {
-        let labelled = self.label(volume.id, label::ANCESTOR).and_then(|number| number.parse().ok());
+        let labelled = self.label(volume.id, label::ANCESTOR_LABEL).and_then(|number| number.parse().ok());
         Kind::Volume.id_unless_zero(labelled.unwrap_or(volume.snapshot_of))
     }
 }
@@ -81,7 +82,7 @@ macro_rules! lists {
     )*};
 }
 
-impl Call {
+impl RequestContext {
     lists! {
         domains: AdminClient.list_domains.domains -> Domain;
         pools: AdminClient.list_pools.pools -> PoolRow;

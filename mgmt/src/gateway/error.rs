@@ -80,12 +80,12 @@ impl Error {
     }
 
     /// Treats "no such volume" as success, for a volume that may have been removed concurrently.
-    pub(super) fn unless_volume_is_gone(self) -> Result<()> {
+    pub(super) fn ignore_missing_volume(self) -> Result<()> {
         if self.code == Code::NoSuchVolume { Ok(()) } else { Err(self) }
     }
 
     /// Converts `AlreadyExists` to PowerFlex's "name already in use" error.
-    pub(super) fn naming(self, kind: Kind) -> Self {
+    pub(super) fn map_name_conflict(self, kind: Kind) -> Self {
         if self.reason != Some(Reason::AlreadyExists) {
             return self;
         }

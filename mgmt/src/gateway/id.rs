@@ -47,7 +47,7 @@ impl Kind {
     ];
 
     /// Parses a type name from a URL path, including the short forms that OpenStack uses.
-    pub(super) fn named(word: &str) -> Option<Self> {
+    pub(super) fn from_path_segment(word: &str) -> Option<Self> {
         match word {
             "Domain" => Some(Self::ProtectionDomain),
             "Pool" => Some(Self::StoragePool),
@@ -120,7 +120,7 @@ impl Id {
         reference::by_id(self.number)
     }
 
-    pub(super) fn is(self, number: impl Into<u64>) -> bool {
+    pub(super) fn has_number(self, number: impl Into<u64>) -> bool {
         self.number == number.into()
     }
 }

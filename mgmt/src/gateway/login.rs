@@ -22,8 +22,8 @@ use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{
     Error, Result,
-    call::{Call, PATIENCE},
-    token::{LIFE_MS, LoggedOut, Serial, Token},
+    call::{CALL_TIMEOUTS, RequestContext},
+    token::{LIFETIME_MS, LoggedOut, Serial, Token},
 };
 use crate::{
     cluster::{Caller, ask, is_logged_out},
@@ -33,17 +33,17 @@ use crate::{
 };
 
 /// Maximum cached users, and addresses per user. Overflow clears the cache, which costs each one password hash.
-const MOST_REMEMBERED: usize = 1_024;
+const MAX_CACHED: usize = 1_024;
 
 pub(super) struct Logins {
     /// Random HMAC key for password digests.
     key: hmac::Key,
-    accepted: Mutex<HashMap<String, Accepted>>,
+    accepted: Mutex<HashMap<String, CachedLogin>>,
     logged_out: Mutex<LoggedOut>,
 }
 
 /// A user's password that the cluster has accepted.
-struct Accepted {
+struct CachedLogin {
     digest: hmac::Tag,
     session: [u8; 32],
     addresses: HashSet<IpAddr>,
@@ -61,16 +61,16 @@ impl Logins {
             return Err(Error::unauthorized("send a user and a password"));
         }
         let digest = hmac::sign(&self.key, password.as_bytes());
-        let session = match confirmed(app, self.recognise(&user, digest, from)).await? {
+        let session = match confirmed_session(app, self.cached_session(&user, digest, from)).await? {
             Some(session) => session,
             None => {
-                let opened = open(app, Credentials::Password { user: user.clone(), password }, from).await?;
-                self.share(app, user, digest, opened, from).await?
+                let opened = open_session(app, Credentials::Password { user: user.clone(), password }, from).await?;
+                self.shared_session(app, user, digest, opened, from).await?
             }
         };
-        let serial = Serial { expires_ms: show::now_ms() + LIFE_MS, nonce: rand::random() };
+        let serial = Serial { expires_ms: show::now_ms() + LIFETIME_MS, nonce: rand::random() };
         // The session's cookie was discarded, so no page ever shows its CSRF token, which is the signing key here.
-        Ok(Token { session: session.hash, serial }.signed(&session.csrf))
+        Ok(Token { session: session.hash, serial }.sign(&session.csrf))
     }
 
     /// Revokes this token. The user's other tokens stay valid.
@@ -81,27 +81,33 @@ impl Logins {
     }
 
     /// Authenticates a token and begins a request as its user.
-    pub(super) async fn admit(&self, app: &Arc<App>, token: &str) -> Result<Call> {
+    pub(super) async fn authenticate(&self, app: &Arc<App>, token: &str) -> Result<RequestContext> {
         let (session, _) = self.verify(app, token).await?;
         let (caller, held) = caller(app, &session).await?;
-        if !session.goes_on().await {
-            return Err(ended());
+        if !session.is_still_valid().await {
+            return Err(session_ended());
         }
-        Ok(Call { app: Arc::clone(app), caller, role: session.role, warning: Default::default(), _token: held })
+        Ok(RequestContext {
+            app: Arc::clone(app),
+            caller,
+            role: session.role,
+            warning: Default::default(),
+            _token: held,
+        })
     }
 
     async fn verify(&self, app: &App, text: &str) -> Result<(Arc<Session>, Serial)> {
-        let is_live = |token: &Token| !locked(&self.logged_out).has_ended(token.serial, show::now_ms());
-        let token = Token::claimed(text).filter(is_live).ok_or_else(ended)?;
-        let session = app.sessions.find_by_hash(token.session, false).await.ok_or_else(ended)?;
-        if !equal_in_constant_time(token.signed(&session.csrf).as_bytes(), text.as_bytes()) {
-            return Err(ended());
+        let is_live = |token: &Token| !locked(&self.logged_out).is_expired_or_revoked(token.serial, show::now_ms());
+        let token = Token::parse_unverified(text).filter(is_live).ok_or_else(session_ended)?;
+        let session = app.sessions.find_by_hash(token.session, false).await.ok_or_else(session_ended)?;
+        if !equal_in_constant_time(token.sign(&session.csrf).as_bytes(), text.as_bytes()) {
+            return Err(session_ended());
         }
         // Only a genuine token counts as activity.
-        Ok((app.sessions.find_by_hash(token.session, true).await.ok_or_else(ended)?, token.serial))
+        Ok((app.sessions.find_by_hash(token.session, true).await.ok_or_else(session_ended)?, token.serial))
     }
 
-    fn recognise(&self, user: &str, digest: hmac::Tag, from: IpAddr) -> Option<[u8; 32]> {
+    fn cached_session(&self, user: &str, digest: hmac::Tag, from: IpAddr) -> Option<[u8; 32]> {
         let mut all = locked(&self.accepted);
         let accepted = all.get_mut(user)?;
         if !equal_in_constant_time(accepted.digest.as_ref(), digest.as_ref()) {
@@ -112,7 +118,7 @@ impl Logins {
 
     /// Returns the shared session of a user who has just authenticated. An existing session is reused: the cluster
     /// keeps only 32 logins per user, so more hosts than that would evict one another.
-    async fn share(
+    async fn shared_session(
         &self,
         app: &App,
         user: String,
@@ -120,9 +126,9 @@ impl Logins {
         opened: Arc<Session>,
         from: IpAddr,
     ) -> Result<Arc<Session>> {
-        let is_same = |accepted: &&Accepted| equal_in_constant_time(accepted.digest.as_ref(), digest.as_ref());
+        let is_same = |accepted: &&CachedLogin| equal_in_constant_time(accepted.digest.as_ref(), digest.as_ref());
         let earlier = locked(&self.accepted).get(&user).filter(is_same).map(|accepted| accepted.session);
-        let session = match confirmed(app, earlier).await? {
+        let session = match confirmed_session(app, earlier).await? {
             Some(earlier) => {
                 app.sessions.logout(&opened).await;
                 earlier
@@ -130,13 +136,13 @@ impl Logins {
             None => opened,
         };
         let mut all = locked(&self.accepted);
-        let before = all.remove(&user).filter(|it| it.session == session.hash && it.addresses.len() < MOST_REMEMBERED);
+        let before = all.remove(&user).filter(|it| it.session == session.hash && it.addresses.len() < MAX_CACHED);
         let mut addresses = before.map(|before| before.addresses).unwrap_or_default();
         addresses.insert(from);
-        if all.len() >= MOST_REMEMBERED {
+        if all.len() >= MAX_CACHED {
             all.clear();
         }
-        all.insert(user, Accepted { digest, session: session.hash, addresses });
+        all.insert(user, CachedLogin { digest, session: session.hash, addresses });
         Ok(session)
     }
 }
@@ -155,16 +161,16 @@ pub(super) fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
 }
 
 /// Logs in to the cluster, which checks the password.
-async fn open(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<Session>> {
+async fn open_session(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<Session>> {
     let cookie = app.sessions.login(&app.mdm, credentials, from).await.map_err(|error| match error {
         LoginError::Refused(_) | LoginError::NoUsers => Error::unauthorized(&error.to_string()),
         LoginError::Busy | LoginError::Unreachable(_) | LoginError::Store(_) => Error::unavailable(error.to_string()),
     })?;
-    app.sessions.find(&cookie, true).await.ok_or_else(ended)
+    app.sessions.find(&cookie, true).await.ok_or_else(session_ended)
 }
 
 /// Returns the session with this hash if the cluster confirms that it is still valid.
-async fn confirmed(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Session>>> {
+async fn confirmed_session(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Session>>> {
     let Some(hash) = hash else { return Ok(None) };
     let Some(session) = app.sessions.find_by_hash(hash, true).await else { return Ok(None) };
     let (caller, _held) = match caller(app, &session).await {
@@ -181,13 +187,13 @@ async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, Ow
     // request that waits to renew the token.
     let renewed = session.caller(false).await?.2;
     if renewed {
-        app.sessions.keep(session).await;
+        app.sessions.persist(session).await;
     }
     let (caller, held, _) = session.caller(true).await?;
-    Ok((caller.with_patience(PATIENCE), held))
+    Ok((caller.with_timeouts(CALL_TIMEOUTS), held))
 }
 
-fn ended() -> Error {
+fn session_ended() -> Error {
     Error::unauthorized("the token is missing, invalid or expired; log in again")
 }
 
@@ -200,14 +206,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guess_is_never_confirmed_by_the_shortcut() {
+    fn the_password_cache_cannot_be_used_for_guessing() {
         let logins = Logins::new();
         let (here, there) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
         let [right, wrong] = ["right", "wrong"].map(|password| hmac::sign(&logins.key, password.as_bytes()));
-        let accepted = Accepted { digest: right, session: [1; 32], addresses: [here].into() };
+        let accepted = CachedLogin { digest: right, session: [1; 32], addresses: [here].into() };
         locked(&logins.accepted).insert("alice".into(), accepted);
         let attempts = [(wrong, there), (right, there), (right, here), (wrong, here), (right, here)];
-        let recognised = attempts.map(|(digest, from)| logins.recognise("alice", digest, from).is_some());
+        let recognised = attempts.map(|(digest, from)| logins.cached_session("alice", digest, from).is_some());
         assert_eq!(recognised, [false, false, true, false, false]);
     }
 }

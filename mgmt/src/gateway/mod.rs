@@ -37,13 +37,13 @@ use self::{
     params::Params,
     route::Route,
 };
-use crate::web::{App, Browser, Neighbour, unknown};
+use crate::web::{App, RemoteClient, TcpPeer, unknown};
 pub(crate) use route::is_gateway_path;
 
 /// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
-const MOST_BODY_BYTES: usize = 256 << 10;
+const MAX_BODY_BYTES: usize = 256 << 10;
 /// Maximum requests in flight. Requests outlive their connections, so the connection limit does not bound them.
-const MOST_REQUESTS: usize = 1_024;
+const MAX_REQUESTS: usize = 1_024;
 
 /// The gateway's in-memory state.
 pub(crate) struct Gateway {
@@ -63,23 +63,23 @@ impl Gateway {
             system_id: OnceCell::new(),
             logins: login::Logins::new(),
             revocations: revocations::Revocations::default(),
-            requests: Semaphore::new(MOST_REQUESTS),
+            requests: Semaphore::new(MAX_REQUESTS),
         }
     }
 }
 
 /// Answers a request for a path of [`is_gateway_path`].
-pub(crate) async fn serve(app: Arc<App>, client: Browser, request: Request) -> Response {
+pub(crate) async fn serve(app: Arc<App>, client: RemoteClient, request: Request) -> Response {
     // Runs in its own task, so that a client disconnect cannot abort a multi-step change halfway.
-    let answered = tokio::spawn(answer(app, client, request)).await;
+    let answered = tokio::spawn(handle_request(app, client, request)).await;
     answered.unwrap_or_else(|_| Err(Error::refused("The request failed; see the console's log"))).into_response()
 }
 
-async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Response> {
+async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -> Result<Response> {
     let (head, body) = request.into_parts();
-    let body = axum::body::to_bytes(body, MOST_BODY_BYTES).await;
+    let body = axum::body::to_bytes(body, MAX_BODY_BYTES).await;
     let body = body.map_err(|_| {
-        Error::malformed(format!("The body is truncated or larger than {}", crate::show::size(MOST_BODY_BYTES as u64)))
+        Error::malformed(format!("The body is truncated or larger than {}", crate::show::size(MAX_BODY_BYTES as u64)))
     })?;
     let Gateway { version, logins, requests, .. } = &app.gateway;
     let _place = requests.try_acquire().map_err(|_| Error::unavailable("Too many requests at once; try again"))?;
@@ -88,15 +88,16 @@ async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Resp
     let params = if head.method.is_safe() { Params::default() } else { Params::parse(&body)? };
     let (user, secret) = login::credentials(&head.headers).unwrap_or_default();
     let admit = async || {
-        let call = logins.admit(&app, &secret).await?;
-        Neighbour::mark_authenticated(&head.extensions);
+        let call = logins.authenticate(&app, &secret).await?;
+        TcpPeer::mark_authenticated(&head.extensions);
         Result::Ok(call)
     };
     let value = match route {
         Route::Login => json!(logins.login(&app, user, secret.clone(), client.address).await?),
         Route::RestLogin => {
-            let token = logins.login(&app, params.need("username")?, params.need("password")?, client.address).await?;
-            let expires_in = token::LIFE_MS / 1_000;
+            let token =
+                logins.login(&app, params.require("username")?, params.require("password")?, client.address).await?;
+            let expires_in = token::LIFETIME_MS / 1_000;
             json!({ "access_token": token, "refresh_token": token, "token_type": "Bearer", "expires_in": expires_in })
         }
         Route::Logout => logins.logout(&app, &secret).await.map(|()| json!({}))?,
@@ -111,7 +112,7 @@ async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Resp
             params.refuse_unsafe_fields()?;
             let mut response = Json(call.change(change, &params).await?).into_response();
             let warnings: Vec<String> =
-                call.warning.get().cloned().flatten().into_iter().chain(params.ignored()).collect();
+                call.warning.get().cloned().flatten().into_iter().chain(params.ignored_fields_warning()).collect();
             if !warnings.is_empty() {
                 unknown::warn(&mut response, &warnings.join("; "));
             }

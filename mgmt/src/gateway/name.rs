@@ -9,8 +9,8 @@ use super::{Error, Result};
 const PREFIX: &str = "b64.";
 
 /// Converts an API name to its cluster name. Snapshots taken by pflex itself are `VOLUME@NAME` in both.
-pub(super) fn stored(name: &str) -> Result<String> {
-    let native = || (name.split('@').all(is_legal_name) && shown(name) == name).then(|| name.to_owned());
+pub(super) fn to_cluster_name(name: &str) -> Result<String> {
+    let native = || (name.split('@').all(is_legal_name) && to_api_name(name) == name).then(|| name.to_owned());
     encoded(name).or_else(native).ok_or_else(|| {
         Error::refused(format!(
             "The name {} is not allowed: use up to 63 letters, digits, `.`, `_` or `-`, beginning with a letter or digit \
@@ -21,7 +21,7 @@ pub(super) fn stored(name: &str) -> Result<String> {
 }
 
 /// Converts a cluster name to its API name.
-pub(super) fn shown(name: &str) -> String {
+pub(super) fn to_api_name(name: &str) -> String {
     let decoded = name.strip_prefix(PREFIX).map(|rest| rest.replace('-', "+").replace('_', "/").replace('.', "="));
     decoded.filter(|decoded| encoded(decoded).is_some()).unwrap_or_else(|| name.to_owned())
 }
@@ -44,12 +44,12 @@ mod tests {
 
     #[test]
     fn a_name_comes_back_as_it_was_given_or_is_refused() {
-        assert_eq!(stored("+S//w==").unwrap(), "b64.-S__w..");
+        assert_eq!(to_cluster_name("+S//w==").unwrap(), "b64.-S__w..");
         for name in ["db", "+S//w==", "b64.plain", "b64.", "db@monday", "a-b_c.d"] {
-            assert_eq!(shown(&stored(name).unwrap()), name);
+            assert_eq!(to_api_name(&to_cluster_name(name).unwrap()), name);
         }
         for name in ["", "a b", "id:1", "ü", "a-b=", "b64.-S__w..", "@", &"=".repeat(60), &"x".repeat(64)] {
-            assert!(stored(name).is_err(), "{name}");
+            assert!(to_cluster_name(name).is_err(), "{name}");
         }
     }
 }

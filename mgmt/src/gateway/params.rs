@@ -37,10 +37,10 @@ impl Params {
         }
         let object = serde_json::from_slice::<Option<_>>(body);
         let object = object.map_err(|error| Error::malformed(format!("The body is not a JSON object: {error}")))?;
-        Ok(Self::of(object.unwrap_or_default()))
+        Ok(Self::from_fields(object.unwrap_or_default()))
     }
 
-    fn of(fields: Map<String, Value>) -> Self {
+    fn from_fields(fields: Map<String, Value>) -> Self {
         Self { fields, read: Mutex::default() }
     }
 
@@ -50,10 +50,10 @@ impl Params {
     }
 
     /// Returns a warning that names the top-level fields that the handler did not read.
-    pub(super) fn ignored(&self) -> Option<String> {
+    pub(super) fn ignored_fields_warning(&self) -> Option<String> {
         let read = self.keys_read();
         let ignored = self.fields.iter().filter(|(key, value)| !read.contains(*key) && !value.is_null());
-        unknown::ignored(&ignored.map(|(key, _)| key.as_str()).collect::<Vec<_>>())
+        unknown::ignored_warning(&ignored.map(|(key, _)| key.as_str()).collect::<Vec<_>>())
     }
 
     fn value(&self, key: &str) -> Option<&Value> {
@@ -71,7 +71,7 @@ impl Params {
         given.map(|value| T::read(value).ok_or_else(wrong)).transpose()
     }
 
-    pub(super) fn need<T: Field>(&self, key: &str) -> Result<T> {
+    pub(super) fn require<T: Field>(&self, key: &str) -> Result<T> {
         self.get(key)?.ok_or_else(|| missing(key))
     }
 
@@ -81,7 +81,7 @@ impl Params {
     }
 
     pub(super) fn id(&self, key: &str, kind: Kind) -> Result<Id> {
-        kind.parse(&self.need::<String>(key)?)
+        kind.parse(&self.require::<String>(key)?)
     }
 
     pub(super) fn optional_id(&self, key: &str, kind: Kind) -> Result<Option<Id>> {
@@ -90,11 +90,11 @@ impl Params {
 
     /// Reads a name and converts it to its cluster name.
     pub(super) fn name(&self, key: &str) -> Result<Option<String>> {
-        self.get::<String>(key)?.map(|text| name::stored(&text)).transpose()
+        self.get::<String>(key)?.map(|text| name::to_cluster_name(&text)).transpose()
     }
 
     /// Reads a value that must be one of `words`, ignoring case.
-    pub(super) fn word(&self, key: &str, words: &[&'static str]) -> Result<Option<&'static str>> {
+    pub(super) fn one_of(&self, key: &str, words: &[&'static str]) -> Result<Option<&'static str>> {
         let Some(text) = self.get::<String>(key)? else { return Ok(None) };
         let word = words.iter().copied().find(|word| word.eq_ignore_ascii_case(&text));
         word.map(Some).ok_or_else(|| Error::refused(format!("In pflex {key} can only be {}", words.join(" or "))))
@@ -102,7 +102,7 @@ impl Params {
 
     /// Whether an access mode is `ReadOnly`. `NoAccess` is refused.
     pub(super) fn read_only(&self, key: &str) -> Result<Option<bool>> {
-        Ok(self.word(key, &["ReadOnly", "ReadWrite"])?.map(|mode| mode == "ReadOnly"))
+        Ok(self.one_of(key, &["ReadOnly", "ReadWrite"])?.map(|mode| mode == "ReadOnly"))
     }
 }
 
@@ -154,7 +154,7 @@ impl Field for bool {
 impl Field for Params {
     const EXPECTED: &'static str = "an object";
     fn read(value: &Value) -> Option<Self> {
-        value.as_object().cloned().map(Self::of)
+        value.as_object().cloned().map(Self::from_fields)
     }
 }
 
@@ -172,9 +172,9 @@ mod tests {
     #[test]
     fn unread_fields_are_named_and_encryption_is_refused_at_any_depth() {
         let params = Params::parse(br#"{"name": "a", "volumeClass": "x", "unset": null}"#).unwrap();
-        params.need::<String>("name").unwrap();
+        params.require::<String>("name").unwrap();
         params.refuse_unsafe_fields().unwrap();
-        assert_eq!(params.ignored().unwrap(), "unknown fields were ignored: `volumeClass`");
+        assert_eq!(params.ignored_fields_warning().unwrap(), "unknown fields were ignored: `volumeClass`");
         for body in [r#"{"encrypted": "TRUE"}"#, r#"{"snapshotDefs": [{"encrypted": true}]}"#] {
             assert!(Params::parse(body.as_bytes()).unwrap().refuse_unsafe_fields().is_err(), "{body}");
         }
@@ -184,9 +184,9 @@ mod tests {
     fn values_count_as_text_and_as_json() {
         let body = br#"{"sizes": ["16", 16, 16.0], "flags": ["TRUE", true], "half": 1.5, "empty": "", "no": "False"}"#;
         let params = Params::parse(body).unwrap();
-        assert_eq!(params.need::<Vec<u64>>("sizes").unwrap(), [16; 3]);
-        assert_eq!(params.need::<Vec<bool>>("flags").unwrap(), [true; 2]);
-        assert!(params.get::<u64>("half").is_err() && params.need::<u64>("empty").is_err());
+        assert_eq!(params.require::<Vec<u64>>("sizes").unwrap(), [16; 3]);
+        assert_eq!(params.require::<Vec<bool>>("flags").unwrap(), [true; 2]);
+        assert!(params.get::<u64>("half").is_err() && params.require::<u64>("empty").is_err());
         assert!(params.is_set("empty") && !params.is_set("no") && !params.is_set("absent"));
     }
 }

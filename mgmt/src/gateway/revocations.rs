@@ -19,16 +19,16 @@ use tokio::{
 
 use super::{
     Error, Result,
-    call::PATIENCE,
+    call::CALL_TIMEOUTS,
     id::{Id, Kind},
 };
 use crate::cluster::{Caller, ask};
 
 /// Maximum pending revocations. Each has a task that polls the leader about once a second.
-const MOST_PENDING: usize = 4_096;
+const MAX_PENDING: usize = 4_096;
 /// The longest time that a token stays usable after its revocation.
-const LONGEST: Duration = Duration::from_secs(70);
-const PAUSE: Duration = Duration::from_millis(500);
+const MAX_REVOCATION_TIME: Duration = Duration::from_secs(70);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// By volume and client: the old mapping, and a channel that closes when the revocation completes.
 type Table = BTreeMap<(Id, Id), (Mapping, watch::Sender<()>)>;
@@ -37,24 +37,24 @@ type Table = BTreeMap<(Id, Id), (Mapping, watch::Sender<()>)>;
 pub(super) struct Revocations(Arc<Mutex<Table>>);
 
 /// A guard that removes its table entry when dropped.
-pub(super) struct Pending {
+pub(super) struct PendingRevocation {
     all: Revocations,
     key: (Id, Id),
 }
 
 impl Revocations {
     /// Registers a revocation. Call it before the MDM request, so that the mapping stays listed throughout.
-    pub(super) fn begin(&self, volume: Id, mapping: Mapping) -> Result<Pending> {
+    pub(super) fn begin(&self, volume: Id, mapping: Mapping) -> Result<PendingRevocation> {
         let (key, mut table) = ((volume, Kind::Sdc.id(mapping.sdc_id)), self.table());
-        if table.len() >= MOST_PENDING || table.contains_key(&key) {
+        if table.len() >= MAX_PENDING || table.contains_key(&key) {
             return Err(Error::unavailable("Too many mapping changes are in progress; try again"));
         }
         table.insert(key, (mapping, watch::Sender::new(())));
-        Ok(Pending { all: self.clone(), key })
+        Ok(PendingRevocation { all: self.clone(), key })
     }
 
     /// The old mappings of a volume that may still be in force.
-    pub(super) fn of(&self, volume: Id) -> Vec<Mapping> {
+    pub(super) fn pending_mappings(&self, volume: Id) -> Vec<Mapping> {
         self.table().range(keys_of(volume)).map(|(_, (mapping, _))| *mapping).collect()
     }
 
@@ -66,7 +66,7 @@ impl Revocations {
                 while end.changed().await.is_ok() {}
             }
         };
-        timeout(PATIENCE.deadline, over).await.map_err(|_| {
+        timeout(CALL_TIMEOUTS.deadline, over).await.map_err(|_| {
             Error::unavailable(
                 "A storage server is unreachable and may accept IO for the old mapping for up to 70 s; repeat \
                      the call",
@@ -79,21 +79,21 @@ impl Revocations {
     }
 }
 
-impl Pending {
+impl PendingRevocation {
     /// Keeps the entry until every server has confirmed the change, or the last old token has expired.
-    pub(super) fn follow(self, console: Caller, outcome: std::result::Result<&MappingReply, &MdmError>) {
+    pub(super) fn track(self, console: Caller, outcome: std::result::Result<&MappingReply, &MdmError>) {
         let left = match outcome {
             Ok(reply) => Duration::from_millis(reply.pending_until_log_ms.saturating_sub(reply.log_time_ms)),
             // The change may have been applied; a repeated call would then find no mapping and not wait.
-            Err(MdmError::Unknown { .. }) => LONGEST,
+            Err(MdmError::Unknown { .. }) => MAX_REVOCATION_TIME,
             Err(MdmError::Refused(_) | MdmError::NoLeader { .. }) => Duration::ZERO,
         };
         if !left.is_zero() {
-            tokio::spawn(timeout(left, self.until_confirmed(console)));
+            tokio::spawn(timeout(left, self.wait_until_confirmed(console)));
         }
     }
 
-    async fn until_confirmed(self, console: Caller) {
+    async fn wait_until_confirmed(self, console: Caller) {
         let mut request = AwaitRevocationRequest { volume_id: self.key.0.number, revision: 0 };
         loop {
             match ask!(console, PropertiesClient.await_revocation(request)) {
@@ -101,12 +101,12 @@ impl Pending {
                 Ok(reply) => request.revision = reply.revision,
                 Err(error) => tracing::debug!("a revocation is not confirmed yet: {error}"),
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingRevocation {
     fn drop(&mut self) {
         self.all.table().remove(&self.key);
     }

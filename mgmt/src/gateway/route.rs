@@ -70,15 +70,15 @@ impl Route {
             (_, ["api" | "Api", "V1", ..] | ["rest", "v1", ..] | ["dtapi", ..]) => {
                 return Err(Error::unsupported("PowerFlex Manager, file services or the metrics API"));
             }
-            ("GET", ["api", rest @ ..]) => get(rest)?.map(Self::Read),
-            ("POST", ["api", rest @ ..]) => post(rest)?,
+            ("GET", ["api", rest @ ..]) => parse_get(rest)?.map(Self::Read),
+            ("POST", ["api", rest @ ..]) => parse_post(rest)?,
             _ => None,
         };
         route.ok_or_else(|| Error::new(StatusCode::NOT_FOUND, format!("There is no {method} {}", quoted(path))))
     }
 }
 
-fn get(parts: &[&str]) -> Result<Option<Query>> {
+fn parse_get(parts: &[&str]) -> Result<Option<Query>> {
     Ok(Some(match parts {
         ["Configuration"] => Query::Configuration,
         ["types", word, "instances"] | ["instances", _, "relationships", word] if ABSENT_TYPES.contains(word) => {
@@ -97,7 +97,7 @@ fn get(parts: &[&str]) -> Result<Option<Query>> {
     }))
 }
 
-fn post(parts: &[&str]) -> Result<Option<Route>> {
+fn parse_post(parts: &[&str]) -> Result<Option<Route>> {
     Ok(Some(match parts {
         ["types", word, "instances"] => Route::Change(Change::Create(kind(word)?)),
         ["types", word, "instances", "action", action] => Route::Read(match *action {
@@ -123,7 +123,8 @@ fn kind(word: &str) -> Result<Kind> {
     if ABSENT_TYPES.contains(&word) {
         return Err(Error::unsupported(format_args!("objects of the type {word}")));
     }
-    Kind::named(word).ok_or_else(|| Error::new(StatusCode::NOT_FOUND, format!("There is no type {}", quoted(word))))
+    Kind::from_path_segment(word)
+        .ok_or_else(|| Error::new(StatusCode::NOT_FOUND, format!("There is no type {}", quoted(word))))
 }
 
 /// Parses `Type::ID`.

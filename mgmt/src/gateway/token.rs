@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::hmac;
 
-pub(super) const LIFE_MS: u64 = 3_600_000;
+pub(super) const LIFETIME_MS: u64 = 3_600_000;
 const VERSION: u8 = 1;
 /// Holds one hour of 290 logouts per second, in about 30 MiB.
-const MOST_LOGGED_OUT: usize = 1 << 20;
+const MAX_LOGGED_OUT: usize = 1 << 20;
 
 /// Uniquely identifies a token. Ordered by expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -27,7 +27,7 @@ pub(super) struct Token {
 }
 
 impl Token {
-    pub(super) fn signed(&self, secret: &str) -> String {
+    pub(super) fn sign(&self, secret: &str) -> String {
         let Serial { expires_ms, nonce } = self.serial;
         let mut bytes = [&[VERSION][..], &self.session, &expires_ms.to_be_bytes(), &nonce.to_be_bytes()].concat();
         let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), &bytes);
@@ -36,7 +36,7 @@ impl Token {
     }
 
     /// Parses a token without verifying it. The token is genuine only if signing the claims reproduces `text`.
-    pub(super) fn claimed(text: &str) -> Option<Self> {
+    pub(super) fn parse_unverified(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (session, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (expires_ms, rest) = rest.split_first_chunk()?;
@@ -47,7 +47,7 @@ impl Token {
 
 /// Tokens that were logged out and have not expired yet.
 #[derive(Default)]
-pub(super) struct LoggedOut<const MOST: usize = MOST_LOGGED_OUT> {
+pub(super) struct LoggedOut<const MOST: usize = MAX_LOGGED_OUT> {
     serials: BTreeSet<Serial>,
     /// Every token up to this serial is revoked. When the set is full, the oldest tokens expire early rather than
     /// become valid again.
@@ -65,7 +65,7 @@ impl<const MOST: usize> LoggedOut<MOST> {
         }
     }
 
-    pub(super) fn has_ended(&self, serial: Serial, now_ms: u64) -> bool {
+    pub(super) fn is_expired_or_revoked(&self, serial: Serial, now_ms: u64) -> bool {
         serial.expires_ms <= now_ms || serial <= self.floor || self.serials.contains(&serial)
     }
 }
@@ -78,9 +78,9 @@ mod tests {
     fn a_token_ends_by_time_or_logout_and_never_returns() {
         let serial = |expires_ms| Serial { expires_ms, nonce: 7 };
         let mut out = LoggedOut::<2>::default();
-        assert!(!out.has_ended(serial(100), 99) && out.has_ended(serial(100), 100));
+        assert!(!out.is_expired_or_revoked(serial(100), 99) && out.is_expired_or_revoked(serial(100), 100));
         [100, 200, 300].into_iter().for_each(|ms| out.add(serial(ms), 0));
-        assert_eq!([100, 150, 200, 300].map(|ms| out.has_ended(serial(ms), 0)), [true, false, true, true]);
+        assert_eq!([100, 150, 200, 300].map(|ms| out.is_expired_or_revoked(serial(ms), 0)), [true, false, true, true]);
         assert_eq!(out.serials.len(), 2);
     }
 }

@@ -7,4 +7,4 @@ mod viewer;
 
 pub(crate) use session::{Notice, Session, Tokens};
 pub(crate) use sessions::{Credentials, LoginError, Sessions};
-pub(crate) use viewer::{Viewer, is_of_this_site};
+pub(crate) use viewer::{Viewer, is_same_origin};

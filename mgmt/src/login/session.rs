@@ -26,11 +26,11 @@ use crate::{
 };
 
 /// A token with less lifetime left is renewed first: a page makes several calls, and each may take seconds.
-const LEAST_LEFT_MS: u64 = 60_000;
+const RENEW_MARGIN_MS: u64 = 60_000;
 /// How often the user's role and status are rechecked; equal to an open page's refresh interval.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Deadline of the `WhoAmI` call, which delays the page.
-const WHO_PATIENCE: Duration = Duration::from_secs(1);
+const WHO_AM_I_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster's tokens of a session.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub(crate) struct Session {
     pub(crate) user: String,
     pub(crate) role: UserRole,
     /// When the cluster last was asked to confirm the user; `None` if not since the console started.
-    asked: tokio::sync::Mutex<Option<Instant>>,
+    last_checked: tokio::sync::Mutex<Option<Instant>>,
     /// The session's CSRF token.
     pub(crate) csrf: String,
     /// Read-locked while a request uses the access token, because renewal invalidates the previous token.
@@ -71,13 +71,13 @@ impl Session {
     /// Restores a session from its row. Returns `None` if the stored token is corrupt.
     pub(crate) async fn new(row: SessionRow, mdm: MdmClient) -> Option<Self> {
         let access: Bearer = row.access_token.parse().ok()?;
-        let caller = Caller::viewer(mdm, &access).await;
+        let caller = Caller::for_user(mdm, &access).await;
         let tokens = Tokens { access, access_until_ms: row.access_until_ms, refresh: row.refresh_token };
         Some(Self {
             hash: row.hash,
             user: row.user,
             role: UserRole::try_from(row.role).unwrap_or(UserRole::Monitor),
-            asked: tokio::sync::Mutex::default(),
+            last_checked: tokio::sync::Mutex::default(),
             csrf: row.csrf,
             tokens: Arc::new(RwLock::new(tokens)),
             seen_at_ms: row.seen_at_ms.into(),
@@ -103,13 +103,13 @@ impl Session {
     /// Returns whether the session is still valid, asking the cluster unless it did so recently. Disabling a user or
     /// changing the role ends the session. If the cluster does not answer, the session stays valid so that the outage
     /// can be inspected. Call this while holding the guard from [`caller`](Self::caller).
-    pub(crate) async fn goes_on(&self) -> bool {
+    pub(crate) async fn is_still_valid(&self) -> bool {
         // A page's requests arrive together; the lock lets one check serve them all.
-        let mut asked = self.asked.lock().await;
-        if asked.is_some_and(|at| at.elapsed() < KNOWN_FOR) {
+        let mut asked = self.last_checked.lock().await;
+        if asked.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return true;
         }
-        match ask!(self.caller.clone().within(WHO_PATIENCE), UsersClient.who_am_i(WhoAmIRequest {})) {
+        match ask!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), UsersClient.who_am_i(WhoAmIRequest {})) {
             // An invalid token is treated as unauthenticated, which has no role.
             Ok(who) if who.role() != self.role => return false,
             Err(error) if is_logged_out(&error) => return false,
@@ -129,24 +129,24 @@ impl Session {
     }
 
     /// Returns a caller for this user, a guard that keeps its token valid, and whether the token was renewed. Renewal
-    /// is skipped while the cluster is unresponsive (`is_silent`): pages then show cached state, and calls fail.
+    /// is skipped while the cluster is unresponsive (`is_unresponsive`): pages then show cached state, and calls fail.
     ///
     /// # Errors
     /// If the cluster has ended the session, or does not answer the renewal.
     pub(crate) async fn caller(
         &self,
-        is_silent: bool,
+        is_unresponsive: bool,
     ) -> Result<(Caller, OwnedRwLockReadGuard<Tokens>, bool), MdmError> {
         let mut tokens = Arc::clone(&self.tokens).read_owned().await;
-        let is_old = |tokens: &Tokens| tokens.access_until_ms < show::now_ms() + LEAST_LEFT_MS;
+        let is_old = |tokens: &Tokens| tokens.access_until_ms < show::now_ms() + RENEW_MARGIN_MS;
         let mut renewed = false;
-        if is_old(&tokens) && !is_silent {
+        if is_old(&tokens) && !is_unresponsive {
             drop(tokens);
             let mut alone = self.tokens.write().await;
             // Another request may have renewed the token while this one waited.
             if is_old(&alone) {
                 *alone = self.renew(&alone).await?;
-                self.caller.carry(&alone.access).await;
+                self.caller.set_token(&alone.access).await;
                 renewed = true;
             }
             drop(alone);
@@ -161,7 +161,7 @@ impl Session {
         tokens(&reply, &old.refresh).ok_or_else(|| MdmError::Refused(Box::new(no_token())))
     }
 
-    pub(crate) fn say(&self, notice: Notice) {
+    pub(crate) fn set_notice(&self, notice: Notice) {
         *self.notice.lock().expect("no code panics while it holds this lock") = Some(notice);
     }
 

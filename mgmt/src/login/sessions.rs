@@ -30,15 +30,15 @@ use crate::{
 };
 
 /// Maximum sessions; beyond it the longest idle one is evicted.
-const MOST_SESSIONS: usize = 4_096;
+const MAX_SESSIONS: usize = 4_096;
 /// Maximum logins in flight; the cluster delays its answer to wrong passwords.
-const MOST_LOGINS: usize = 64;
+const MAX_LOGINS: usize = 64;
 /// Maximum API clients whose MDM connections are cached.
-const MOST_PROGRAMS: usize = 64;
+const MAX_API_CLIENTS: usize = 64;
 /// Deadline of calls while the cluster is known to be unresponsive.
-const SILENT_PATIENCE: Duration = Duration::from_secs(1);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Granularity at which last activity is persisted; after a restart a session may expire this much early.
-const SEEN_STEP_MS: u64 = 60_000;
+const ACTIVITY_PERSIST_MS: u64 = 60_000;
 
 /// Login credentials.
 pub(crate) enum Credentials {
@@ -68,19 +68,19 @@ pub(crate) enum LoginError {
 
 /// An API client that authenticates with a cluster token.
 #[derive(Clone)]
-pub(crate) struct Program {
+pub(crate) struct ApiClient {
     caller: Caller,
     /// Name and role as last confirmed by the cluster.
-    known: Arc<Mutex<Option<(String, UserRole)>>>,
+    identity: Arc<Mutex<Option<(String, UserRole)>>>,
 }
 
-impl Program {
+impl ApiClient {
     /// Returns the token's user and role, or `None` if the cluster rejects the token. While the cluster is
     /// unresponsive, returns the last known identity so that the outage can be inspected.
-    pub(crate) async fn who(&self, is_silent: bool) -> Result<Option<(String, UserRole)>, MdmError> {
-        let before = self.known().clone();
-        let short = self.caller.clone().within(SILENT_PATIENCE);
-        let caller = if is_silent && before.is_some() { &short } else { &self.caller };
+    pub(crate) async fn identify(&self, is_unresponsive: bool) -> Result<Option<(String, UserRole)>, MdmError> {
+        let before = self.identity().clone();
+        let short = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
+        let caller = if is_unresponsive && before.is_some() { &short } else { &self.caller };
         let now = match ask!(caller, UsersClient.who_am_i(WhoAmIRequest {})) {
             Ok(who) if who.role() == UserRole::Unspecified => None,
             Ok(who) => Some((who.name.clone(), who.role())),
@@ -88,7 +88,7 @@ impl Program {
             Err(MdmError::NoLeader { .. } | MdmError::Unknown { .. }) if before.is_some() => before,
             Err(error) => return Err(error),
         };
-        self.known().clone_from(&now);
+        self.identity().clone_from(&now);
         Ok(now)
     }
 
@@ -96,8 +96,8 @@ impl Program {
         self.caller.clone()
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, Option<(String, UserRole)>> {
-        self.known.lock().expect("no code panics while it holds this lock")
+    fn identity(&self) -> std::sync::MutexGuard<'_, Option<(String, UserRole)>> {
+        self.identity.lock().expect("no code panics while it holds this lock")
     }
 }
 
@@ -105,12 +105,12 @@ impl Program {
 pub(crate) struct Sessions {
     open: Mutex<HashMap<[u8; 32], Arc<Session>>>,
     /// Cached API clients by token, least recently used first.
-    programs: Mutex<Vec<(Bearer, Program)>>,
+    api_clients: Mutex<Vec<(Bearer, ApiClient)>>,
     logins: Semaphore,
     store: Store,
     name: String,
     members: Vec<Endpoint>,
-    idle: Duration,
+    idle_timeout: Duration,
     tls: TlsContext,
 }
 
@@ -120,24 +120,24 @@ impl Sessions {
         store: Store,
         name: String,
         members: Vec<Endpoint>,
-        idle: Duration,
+        idle_timeout: Duration,
         tls: &TlsContext,
     ) -> Result<Self, StoreError> {
         let rows = store.sessions().await?;
-        let logins = Semaphore::new(MOST_LOGINS);
+        let logins = Semaphore::new(MAX_LOGINS);
         let sessions = Self {
             open: Mutex::default(),
-            programs: Mutex::default(),
+            api_clients: Mutex::default(),
             logins,
             store,
             name,
             members,
-            idle,
+            idle_timeout,
             tls: tls.clone(),
         };
         for row in rows {
             if let Some(session) = Session::new(row, sessions.client()).await {
-                sessions.all().insert(session.hash, Arc::new(session));
+                sessions.lock_sessions().insert(session.hash, Arc::new(session));
             }
         }
         Ok(sessions)
@@ -151,7 +151,7 @@ impl Sessions {
             Credentials::Password { user, password } => LoginRequest { user, password, address, code: String::new() },
             Credentials::Code(code) => LoginRequest { code, address, ..LoginRequest::default() },
         };
-        let caller = Caller::stranger(mdm.clone());
+        let caller = Caller::unauthenticated(mdm.clone());
         let reply = ask!(caller, UsersClient.login(request)).map_err(|error| match error.code() {
             Some(Code::Unimplemented) => LoginError::NoUsers,
             Some(_) => LoginError::Refused(explain(&error)),
@@ -170,12 +170,12 @@ impl Sessions {
             seen_at_ms: now_ms,
         };
         self.store.put_session(row.clone()).await?;
-        let ended = self.end_idle(now_ms);
+        let ended = self.evict_idle(now_ms);
         if let Some(session) = Session::new(row, self.client()).await {
-            self.all().insert(session.hash, Arc::new(session));
+            self.lock_sessions().insert(session.hash, Arc::new(session));
         }
         for session in ended {
-            self.forget(&session).await;
+            self.remove(&session).await;
         }
         Ok(cookie)
     }
@@ -187,7 +187,7 @@ impl Sessions {
 
     /// As [`find`](Self::find), for a caller that has another proof than the cookie.
     pub(crate) async fn find_by_hash(&self, hash: [u8; 32], is_activity: bool) -> Option<Arc<Session>> {
-        let session = self.all().get(&hash).cloned()?;
+        let session = self.lock_sessions().get(&hash).cloned()?;
         let now_ms = show::now_ms();
         let seen_at_ms = session.seen_at_ms();
         if self.is_idle(seen_at_ms, now_ms) {
@@ -196,15 +196,15 @@ impl Sessions {
         }
         if is_activity {
             session.touch(now_ms);
-            if now_ms / SEEN_STEP_MS != seen_at_ms / SEEN_STEP_MS {
-                self.keep(&session).await;
+            if now_ms / ACTIVITY_PERSIST_MS != seen_at_ms / ACTIVITY_PERSIST_MS {
+                self.persist(&session).await;
             }
         }
         Some(session)
     }
 
     /// Persists a session. If that fails, the session still works until the console stops.
-    pub(crate) async fn keep(&self, session: &Session) {
+    pub(crate) async fn persist(&self, session: &Session) {
         if let Err(error) = self.store.put_session(session.row().await).await {
             tracing::error!("cannot store a session: {error}: {:?}", std::error::Error::source(&error));
         }
@@ -212,10 +212,10 @@ impl Sessions {
 
     /// Ends the console session, and the cluster session in the background.
     pub(crate) async fn logout(&self, session: &Arc<Session>) {
-        self.all().remove(&session.hash);
-        self.forget(session).await;
+        self.lock_sessions().remove(&session.hash);
+        self.remove(session).await;
         let row = session.row().await;
-        let caller = Caller::stranger(self.client());
+        let caller = Caller::unauthenticated(self.client());
         // The page does not wait: if the cluster does not answer, its session expires anyway.
         tokio::spawn(async move {
             let caller = caller;
@@ -226,20 +226,20 @@ impl Sessions {
         });
     }
 
-    async fn forget(&self, session: &Session) {
+    async fn remove(&self, session: &Session) {
         if let Err(error) = self.store.delete_session(session.hash).await {
             tracing::error!("cannot delete an ended session: {error}: {:?}", std::error::Error::source(&error));
         }
     }
 
     /// Removes and returns the expired sessions, and the longest idle one if the table is still full.
-    fn end_idle(&self, now_ms: u64) -> Vec<Arc<Session>> {
-        let mut open = self.all();
+    fn evict_idle(&self, now_ms: u64) -> Vec<Arc<Session>> {
+        let mut open = self.lock_sessions();
         let mut ended: Vec<_> = open
             .extract_if(|_, session| self.is_idle(session.seen_at_ms(), now_ms))
             .map(|(_, session)| session)
             .collect();
-        if open.len() >= MOST_SESSIONS
+        if open.len() >= MAX_SESSIONS
             && let Some(oldest) = open.values().min_by_key(|session| session.seen_at_ms()).map(|session| session.hash)
         {
             ended.extend(open.remove(&oldest));
@@ -248,12 +248,12 @@ impl Sessions {
     }
 
     fn is_idle(&self, seen_at_ms: u64, now_ms: u64) -> bool {
-        u128::from(now_ms.saturating_sub(seen_at_ms)) > self.idle.as_millis()
+        u128::from(now_ms.saturating_sub(seen_at_ms)) > self.idle_timeout.as_millis()
     }
 
     /// Returns the cached API client for this token, creating it if needed.
-    pub(crate) async fn program(&self, token: &Bearer) -> Program {
-        let known = |programs: &mut Vec<(Bearer, Program)>| {
+    pub(crate) async fn api_client(&self, token: &Bearer) -> ApiClient {
+        let known = |programs: &mut Vec<(Bearer, ApiClient)>| {
             let at = programs.iter().position(|(known, _)| known == token)?;
             // Move the entry to the most recently used end.
             let found = programs.remove(at);
@@ -261,12 +261,12 @@ impl Sessions {
             programs.push(found);
             Some(program)
         };
-        if let Some(program) = known(&mut self.programs()) {
+        if let Some(program) = known(&mut self.api_clients()) {
             return program;
         }
-        let program = Program { caller: Caller::viewer(self.client(), token).await, known: Arc::default() };
-        let mut programs = self.programs();
-        if programs.len() >= MOST_PROGRAMS {
+        let program = ApiClient { caller: Caller::for_user(self.client(), token).await, identity: Arc::default() };
+        let mut programs = self.api_clients();
+        if programs.len() >= MAX_API_CLIENTS {
             programs.remove(0);
         }
         programs.push((token.clone(), program.clone()));
@@ -278,11 +278,11 @@ impl Sessions {
         MdmClient::new(self.name.clone(), self.members.clone(), &self.tls)
     }
 
-    fn programs(&self) -> std::sync::MutexGuard<'_, Vec<(Bearer, Program)>> {
-        self.programs.lock().expect("no code panics while it holds this lock")
+    fn api_clients(&self) -> std::sync::MutexGuard<'_, Vec<(Bearer, ApiClient)>> {
+        self.api_clients.lock().expect("no code panics while it holds this lock")
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, HashMap<[u8; 32], Arc<Session>>> {
+    fn lock_sessions(&self) -> std::sync::MutexGuard<'_, HashMap<[u8; 32], Arc<Session>>> {
         self.open.lock().expect("no code panics while it holds this lock")
     }
 }

@@ -13,11 +13,11 @@ use tokio::sync::OwnedRwLockReadGuard;
 use super::session::{Session, Tokens};
 use crate::{
     cluster::{Caller, explain, is_logged_out},
-    web::{App, Neighbour, api::refused},
+    web::{App, TcpPeer, api::error_response},
 };
 
 /// Header that marks a page's automatic refresh, which does not count as user activity.
-const LIVE: &str = "x-pflex-live";
+const LIVE_HEADER: &str = "x-pflex-live";
 
 /// The authenticated user of one request.
 pub(crate) struct Viewer {
@@ -28,11 +28,11 @@ pub(crate) struct Viewer {
     pub(crate) session: Option<Arc<Session>>,
     /// Set for an automatic refresh, which must not consume one-time notices.
     pub(crate) is_live: bool,
-    _token_is_used: Option<OwnedRwLockReadGuard<Tokens>>,
+    _token_guard: Option<OwnedRwLockReadGuard<Tokens>>,
 }
 
 impl Viewer {
-    pub(crate) fn may(&self, role: UserRole) -> bool {
+    pub(crate) fn has_role(&self, role: UserRole) -> bool {
         self.role >= role
     }
 
@@ -41,17 +41,17 @@ impl Viewer {
     }
 
     /// Checks the CSRF token. API clients need none.
-    pub(crate) fn asked_for_it(&self, csrf: &str) -> bool {
+    pub(crate) fn is_csrf_valid(&self, csrf: &str) -> bool {
         self.session.is_none() || (!csrf.is_empty() && equal_in_constant_time(csrf.as_bytes(), self.csrf().as_bytes()))
     }
 
-    async fn of_session(app: &App, headers: &HeaderMap, is_activity: bool) -> Result<Option<Self>, String> {
+    async fn from_session(app: &App, headers: &HeaderMap, is_activity: bool) -> Result<Option<Self>, String> {
         let Some(cookie) = cookie(headers, &app.cookie) else { return Ok(None) };
         let Some(session) = app.sessions.find(&cookie, is_activity).await else { return Ok(None) };
-        let is_silent = app.monitor.view().silent.is_some();
-        match session.caller(is_silent).await {
+        let is_unresponsive = app.monitor.view().unresponsive.is_some();
+        match session.caller(is_unresponsive).await {
             Ok((caller, used, renewed)) => {
-                if !is_silent && !session.goes_on().await {
+                if !is_unresponsive && !session.is_still_valid().await {
                     drop(used);
                     app.sessions.logout(&session).await;
                     return Ok(None);
@@ -62,10 +62,10 @@ impl Viewer {
                     caller,
                     session: Some(Arc::clone(&session)),
                     is_live: !is_activity,
-                    _token_is_used: Some(used),
+                    _token_guard: Some(used),
                 };
                 if renewed {
-                    app.sessions.keep(&session).await;
+                    app.sessions.persist(&session).await;
                 }
                 Ok(Some(viewer))
             }
@@ -77,14 +77,14 @@ impl Viewer {
         }
     }
 
-    async fn of_token(app: &App, token: &str) -> Result<Option<Self>, String> {
+    async fn from_token(app: &App, token: &str) -> Result<Option<Self>, String> {
         let Ok(token) = token.parse() else { return Ok(None) };
-        let program = app.sessions.program(&token).await;
-        let is_silent = app.monitor.view().silent.is_some();
-        let who = program.who(is_silent).await.map_err(|error| explain(&error))?;
+        let program = app.sessions.api_client(&token).await;
+        let is_unresponsive = app.monitor.view().unresponsive.is_some();
+        let who = program.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
         Ok(who.map(|(name, role)| {
             let caller = program.caller();
-            Self { name, role, caller, session: None, is_live: false, _token_is_used: None }
+            Self { name, role, caller, session: None, is_live: false, _token_guard: None }
         }))
     }
 }
@@ -93,37 +93,39 @@ impl FromRequestParts<Arc<App>> for Viewer {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Response> {
-        let is_live = parts.headers.contains_key(LIVE) || parts.uri.path() == "/live";
+        let is_live = parts.headers.contains_key(LIVE_HEADER) || parts.uri.path() == "/live";
         let authorization = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let found = match authorization.and_then(|value| value.strip_prefix("Bearer ")) {
-            Some(token) => Self::of_token(app, token.trim()).await,
-            None => Self::of_session(app, &parts.headers, !is_live).await,
+            Some(token) => Self::from_token(app, token.trim()).await,
+            None => Self::from_session(app, &parts.headers, !is_live).await,
         };
         let is_program = parts.uri.path().starts_with("/api/");
         match found {
             Ok(Some(viewer)) => {
-                Neighbour::mark_authenticated(&parts.extensions);
+                TcpPeer::mark_authenticated(&parts.extensions);
                 Ok(viewer)
             }
-            Ok(None) if is_program => Err(refused(
+            Ok(None) if is_program => Err(error_response(
                 StatusCode::UNAUTHORIZED,
                 "log in, or send an API key or login token as `Authorization: Bearer`",
             )),
             Ok(None) if is_live => Err(StatusCode::UNAUTHORIZED.into_response()),
             Ok(None) => {
                 let next = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-                Err(Redirect::to(&format!("/login?next={}", crate::web::encoded(next))).into_response())
+                Err(Redirect::to(&format!("/login?next={}", crate::web::percent_encode(next))).into_response())
             }
-            Err(why) if is_program => Err(refused(StatusCode::SERVICE_UNAVAILABLE, &why)),
-            Err(why) => {
-                Err(crate::web::layout::failure(StatusCode::SERVICE_UNAVAILABLE, "The cluster is not responding", &why))
-            }
+            Err(why) if is_program => Err(error_response(StatusCode::SERVICE_UNAVAILABLE, &why)),
+            Err(why) => Err(crate::web::layout::error_page(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "The cluster is not responding",
+                &why,
+            )),
         }
     }
 }
 
 /// Whether `Sec-Fetch-Site` shows a same-origin or user-initiated request. API clients omit the header and pass.
-pub(crate) fn is_of_this_site(headers: &HeaderMap) -> bool {
+pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site").and_then(|value| value.to_str().ok());
     site.is_none_or(|site| site == "same-origin" || site == "none")
 }

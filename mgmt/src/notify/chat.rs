@@ -8,7 +8,7 @@ use std::str::FromStr;
 use serde_json::{Value, json};
 use ureq::http::Uri;
 
-use super::{News, webhook};
+use super::{Notification, webhook};
 
 /// Discord refuses more than 2,000 UTF-16 units, and a character has up to two. The console has the whole text.
 const MAX_CHARACTERS: usize = 1_000;
@@ -53,11 +53,11 @@ impl Format {
         }
     }
 
-    pub(super) fn message(self, news: &News) -> Value {
-        let line = format!("[pflex {}] {}", news.console, news.line());
+    pub(super) fn message(self, notification: &Notification) -> Value {
+        let line = format!("[pflex {}] {}", notification.console, notification.summary());
         let text: String = pflex_common::escape::line(&line).chars().take(MAX_CHARACTERS).collect();
         match self {
-            Self::Json => webhook::message(news),
+            Self::Json => webhook::message(notification),
             Self::Slack => {
                 json!({"text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"), "mrkdwn": false})
             }
@@ -80,7 +80,7 @@ impl FromStr for Format {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::notify::tests::news;
+    use crate::notify::tests::sample_notification;
 
     #[test]
     fn the_service_is_recognised_by_its_url() {
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn users_text_mentions_nobody_and_fits() {
-        let text = |format: Format, key: &str, object: &str| format.message(&news(object))[key].take();
+        let text = |format: Format, key: &str, object: &str| format.message(&sample_notification(object))[key].take();
         assert!(text(Format::Slack, "text", "<!channel> &").to_string().contains("&lt;!channel&gt; &amp;"));
         assert!(text(Format::GoogleChat, "text", "<users/all>").to_string().contains("<\u{200b}users/all>"));
         assert_eq!(text(Format::Discord, "allowed_mentions", "@everyone"), json!({"parse": []}));

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use lettre::transport::smtp::extension::ClientId;
 use tokio::net::{UdpSocket, lookup_host};
 
-use super::ANSWER_TIME;
+use super::DELIVERY_TIMEOUT;
 
 /// The host's fully qualified name, or else its address on the route to the mail server.
 pub(super) async fn default_name(server: &str, port: u16) -> ClientId {
@@ -36,7 +36,7 @@ fn qualified_name(hostname: &str, hosts: &str) -> Option<String> {
 }
 
 async fn address_literal(server: &str, port: u16) -> ClientId {
-    match tokio::time::timeout(ANSWER_TIME, source_address(server, port)).await {
+    match tokio::time::timeout(DELIVERY_TIMEOUT, source_address(server, port)).await {
         Ok(Some(IpAddr::V4(address))) => ClientId::Ipv4(address),
         Ok(Some(IpAddr::V6(address))) => ClientId::Ipv6(address),
         // Connecting fails too, and reports why.

@@ -19,15 +19,15 @@ use lettre::{
 use pflex_common::net::Endpoint;
 use serde::{Deserialize, Serialize};
 
-use super::{ANSWER_TIME, Failure, News, ehlo};
-use crate::{http::Authority, show};
+use super::{DELIVERY_TIMEOUT, DeliveryError, Notification, ehlo};
+use crate::{http::CaCertificate, show};
 
 /// Maximum recipients, each of which gets its own message; use a mailing list for more.
-const MOST_RECIPIENTS: usize = 32;
+const MAX_RECIPIENTS: usize = 32;
 /// Concurrent SMTP connections for one alert; servers limit connections per host.
-const AT_ONCE: usize = 4;
+const MAX_CONNECTIONS: usize = 4;
 /// Of the subject, in characters: mail programs show no more, and the body has the rest.
-const MOST_SUBJECT: usize = 150;
+const MAX_SUBJECT_CHARS: usize = 150;
 
 /// Transport security of the SMTP connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ impl std::fmt::Debug for Login {
 
 impl Encryption {
     /// Returns the value as users write it.
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::StartTls => "starttls",
             Self::Tls => "tls",
@@ -91,8 +91,8 @@ impl Mail {
         };
         let server: Endpoint = server.parse().map_err(|error| format!("invalid mail server: {error}"))?;
         let to: Vec<_> = to.split(',').filter(|one| !one.trim().is_empty()).map(address).collect::<Result<_, _>>()?;
-        if to.is_empty() || to.len() > MOST_RECIPIENTS {
-            return Err(format!("give 1 to {MOST_RECIPIENTS} recipients, separated by commas"));
+        if to.is_empty() || to.len() > MAX_RECIPIENTS {
+            return Err(format!("give 1 to {MAX_RECIPIENTS} recipients, separated by commas"));
         }
         let login = match login {
             ("", "") => None,
@@ -118,22 +118,22 @@ impl Mail {
         serde_json::to_string(self).expect("the settings serialize to JSON")
     }
 
-    pub(crate) fn of_setting(setting: &str) -> Option<Self> {
+    pub(crate) fn from_setting(setting: &str) -> Option<Self> {
         serde_json::from_str(setting).ok()
     }
 
-    pub(crate) fn to(&self) -> String {
+    pub(crate) fn recipients(&self) -> String {
         self.to.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns the current values for prefilling the form; never the password.
-    pub(crate) fn typed(&self) -> [(&'static str, String); 6] {
+    pub(crate) fn form_values(&self) -> [(&'static str, String); 6] {
         let user = self.login.as_ref().map(|login| login.user.clone());
         [
             ("server", self.server.to_string()),
-            ("encryption", self.encryption.word().to_owned()),
+            ("encryption", self.encryption.as_str().to_owned()),
             ("from", self.from.to_string()),
-            ("to", self.to()),
+            ("to", self.recipients()),
             ("user", user.unwrap_or_default()),
             ("ehlo_name", self.ehlo_name.clone().unwrap_or_default()),
         ]
@@ -148,11 +148,11 @@ impl Mail {
 
     async fn transport(
         &self,
-        authorities: &[Authority],
+        ca_certificates: &[CaCertificate],
     ) -> Result<AsyncSmtpTransport<Tokio1Executor>, lettre::transport::smtp::Error> {
         let host = self.server.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let tls = |domain: String| {
-            let known = authorities.iter().filter_map(|one| Certificate::from_der(one.der().to_vec()).ok());
+            let known = ca_certificates.iter().filter_map(|one| Certificate::from_der(one.der().to_vec()).ok());
             let trusting = TlsParameters::builder(domain).certificate_store(CertificateStore::None);
             known.fold(trusting, |trusting, one| trusting.add_root_certificate(one)).build()
         };
@@ -166,25 +166,30 @@ impl Mail {
             None => ehlo::default_name(&host, self.server.port()).await,
         };
         let transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host).port(self.server.port()).tls(tls);
-        let transport = transport.hello_name(ehlo_name).timeout(Some(ANSWER_TIME));
+        let transport = transport.hello_name(ehlo_name).timeout(Some(DELIVERY_TIMEOUT));
         Ok(match &self.login {
             Some(login) => transport.credentials(Credentials::new(login.user.clone(), login.password.clone())).build(),
             None => transport.build(),
         })
     }
 
-    fn message(&self, news: &News, to: &Address) -> Result<Message, lettre::error::Error> {
-        let line = news.line();
+    fn message(&self, notification: &Notification, to: &Address) -> Result<Message, lettre::error::Error> {
+        let line = notification.summary();
         // A subject is one line, whatever stands in a name.
-        let subject: String = line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MOST_SUBJECT).collect();
+        let subject: String =
+            line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_SUBJECT_CHARS).collect();
         let mut text = format!("{line}\n");
-        if let Some(alert) = &news.alert {
+        if let Some(alert) = &notification.alert {
             text += &format!("\nRaised at {}.", show::time(alert.raised_at_ms));
             if let Some(resolved_at_ms) = alert.resolved_at_ms {
                 text += &format!("\nResolved at {}.", show::time(resolved_at_ms));
             }
-            text +=
-                &format!("\nAlert {} of the console {}, rule {}.\n", alert.id, news.console, alert.finding.rule.word());
+            text += &format!(
+                "\nAlert {} of the console {}, rule {}.\n",
+                alert.id,
+                notification.console,
+                alert.finding.rule.word()
+            );
         }
         let message = Message::builder().from(Mailbox::new(Some("pflex".to_owned()), self.from.clone())).date_now();
         let message = message.to(Mailbox::new(None, to.clone()));
@@ -195,60 +200,67 @@ impl Mail {
 }
 
 /// Delivery results of one notification, by recipient.
-pub(super) type Outcomes = HashMap<Address, Result<(), Failure>>;
+pub(super) type Outcomes = HashMap<Address, Result<(), DeliveryError>>;
 
 /// Sends one message per recipient, so that a rejected recipient does not affect the others. Skips recipients that an
 /// earlier attempt reached or that failed permanently. Returns a summary of the result.
 pub(super) async fn send(
     mail: &Mail,
-    authorities: &[Authority],
-    news: &News,
+    ca_certificates: &[CaCertificate],
+    notification: &Notification,
     outcomes: &mut Outcomes,
-) -> Result<String, Failure> {
-    let unusable =
-        |error| Failure { why: format!("the mail server {} cannot be used: {error}", mail.server), may_pass: false };
-    let transport = &mail.transport(authorities).await.map_err(unusable)?;
-    let is_open = |to: &Address| outcomes.get(to).is_none_or(|outcome| matches!(outcome, Err(why) if why.may_pass));
+) -> Result<String, DeliveryError> {
+    let unusable = |error| DeliveryError {
+        why: format!("the mail server {} cannot be used: {error}", mail.server),
+        is_retryable: false,
+    };
+    let transport = &mail.transport(ca_certificates).await.map_err(unusable)?;
+    let is_open = |to: &Address| outcomes.get(to).is_none_or(|outcome| matches!(outcome, Err(why) if why.is_retryable));
     let open: HashSet<_> = mail.to.iter().filter(|to| is_open(to)).cloned().collect();
     let sending = open.into_iter().map(|to| async move {
-        let outcome = send_to(mail, transport, &to, news).await;
+        let outcome = send_to(mail, transport, &to, notification).await;
         (to, outcome)
     });
-    let sent: Vec<_> = stream::iter(sending).buffer_unordered(AT_ONCE).collect().await;
+    let sent: Vec<_> = stream::iter(sending).buffer_unordered(MAX_CONNECTIONS).collect().await;
     outcomes.extend(sent);
 
     let refused = mail.to.iter().filter_map(|to| Some((to, outcomes.get(to)?.as_ref().err()?)));
-    let (mut reasons, mut may_pass) = (BTreeMap::<&str, BTreeSet<String>>::new(), false);
+    let (mut reasons, mut is_retryable) = (BTreeMap::<&str, BTreeSet<String>>::new(), false);
     for (to, failure) in refused {
         reasons.entry(&failure.why).or_default().insert(to.to_string());
-        may_pass |= failure.may_pass;
+        is_retryable |= failure.is_retryable;
     }
     if reasons.is_empty() {
-        return Ok(format!("The mail server accepted the message for {}.", mail.to()));
+        return Ok(format!("The mail server accepted the message for {}.", mail.recipients()));
     }
     let said = |(why, to): (&str, BTreeSet<String>)| format!("for {}: {why}", Vec::from_iter(to).join(", "));
     let why = reasons.into_iter().map(said).collect::<Vec<_>>().join("; ");
-    Err(Failure { why: format!("the mail server {} did not accept the message {why}", mail.server), may_pass })
+    Err(DeliveryError {
+        why: format!("the mail server {} did not accept the message {why}", mail.server),
+        is_retryable,
+    })
 }
 
 async fn send_to(
     mail: &Mail,
     transport: &AsyncSmtpTransport<Tokio1Executor>,
     to: &Address,
-    news: &News,
-) -> Result<(), Failure> {
-    let message = mail.message(news, to).map_err(|error| Failure { why: error.to_string(), may_pass: false })?;
+    notification: &Notification,
+) -> Result<(), DeliveryError> {
+    let message = mail
+        .message(notification, to)
+        .map_err(|error| DeliveryError { why: error.to_string(), is_retryable: false })?;
     // Each SMTP step has its own timeout; the whole session gets three times that.
-    let whole = Duration::from_secs(3 * ANSWER_TIME.as_secs());
+    let whole = Duration::from_secs(3 * DELIVERY_TIMEOUT.as_secs());
     match tokio::time::timeout(whole, transport.send(message)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(Failure { why: causes(&error), may_pass: !error.is_permanent() }),
-        Err(_) => Err(Failure { why: "timed out".to_owned(), may_pass: true }),
+        Ok(Err(error)) => Err(DeliveryError { why: error_chain(&error), is_retryable: !error.is_permanent() }),
+        Err(_) => Err(DeliveryError { why: "timed out".to_owned(), is_retryable: true }),
     }
 }
 
 /// Formats an error with its sources, which contain the server's reply.
-fn causes(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(error.source(), |error| error.source());
     sources.fold(error.to_string(), |text, cause| {
         let cause = cause.to_string();
@@ -272,8 +284,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        alert::Change,
-        notify::{MOST_UNDER_WAY, Notifier, Way, tests::news},
+        alert::AlertChange,
+        notify::{MAX_IN_FLIGHT, NotificationChannel, Notifier, tests::sample_notification},
         store::Store,
     };
 
@@ -282,7 +294,7 @@ mod tests {
     }
 
     /// Serves one SMTP session, answering each recipient with `answer_to`. Returns recipient and message.
-    async fn converse(
+    async fn serve_smtp(
         stream: impl AsyncRead + AsyncWrite + Unpin,
         answer_to: impl Fn(&str) -> &'static str,
     ) -> (String, String) {
@@ -328,14 +340,14 @@ mod tests {
             loop {
                 let ((stream, _), sender) = (listener.accept().await.unwrap(), sender.clone());
                 let answer_to = Arc::clone(&answer_to);
-                tokio::spawn(async move { sender.send(converse(stream, |to| answer_to(to)).await).await });
+                tokio::spawn(async move { sender.send(serve_smtp(stream, |to| answer_to(to)).await).await });
             }
         });
         (address, mails)
     }
 
     #[tokio::test]
-    async fn one_refused_recipient_takes_nothing_from_the_others_and_a_name_stays_text() {
+    async fn a_rejected_recipient_does_not_affect_others_and_names_cannot_inject() {
         let tries = AtomicUsize::new(0);
         let (server, mut mails) = server(move |to| match to {
             "<later@example.org>" if tries.fetch_add(1, Ordering::Relaxed) == 0 => "451 later",
@@ -348,7 +360,7 @@ mod tests {
         notifier.set_email(Some(&mail(&server, Encryption::None, to).unwrap())).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
         let name = "pool a\r\nBcc: thief@example.org\r\n\r\n.\r\nMAIL FROM:<x@example.org>\r\n";
-        sender.send(Change::Raised(news(name).alert.unwrap())).await.unwrap();
+        sender.send(AlertChange::Raised(sample_notification(name).alert.unwrap())).await.unwrap();
         tokio::spawn(notifier.clone().run(changes));
         let mut said = Vec::new();
         for _ in 0..4 {
@@ -362,7 +374,7 @@ mod tests {
         assert!(headers.contains("Subject: [pflex] raised: warning: pool a  Bcc"), "{headers}");
         assert!(!headers.lines().any(|line| line.starts_with("Bcc")), "{headers}");
         assert!(text.contains("Alert 3 of the console mgmt1"), "the message did not end early: {text}");
-        let refused = notifier.test(Way::Email).await.unwrap_err().to_string();
+        let refused = notifier.test(NotificationChannel::Email).await.unwrap_err().to_string();
         assert!(refused.contains("for never@example.org: ") && refused.contains("nobody"), "{refused}");
     }
 
@@ -372,9 +384,9 @@ mod tests {
         let mail = mail(&server, Encryption::None, "a@example.org").unwrap();
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
         notifier.set_email(Some(&mail)).await.unwrap();
-        notifier.test(Way::Email).await.unwrap();
+        notifier.test(NotificationChannel::Email).await.unwrap();
         notifier.set_email(Some(&mail.clone().with_ehlo_name("unknown.example.org").unwrap())).await.unwrap();
-        let refused = notifier.test(Way::Email).await.unwrap_err().to_string();
+        let refused = notifier.test(NotificationChannel::Email).await.unwrap_err().to_string();
         assert!(refused.contains("unknown.example.org not found"), "{refused}");
         for bad in ["node1", "192.0.2.1", "a.example\r\nRSET", "a..example"] {
             assert!(mail.clone().with_ehlo_name(bad).is_err(), "{bad}");
@@ -396,10 +408,10 @@ mod tests {
         notifier.set_email(Some(&mail(&server, Encryption::None, "a@example.org").unwrap())).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
         tokio::spawn(notifier.run(changes));
-        for _ in 0..MOST_UNDER_WAY + 8 {
-            sender.send(Change::Raised(news("pool a").alert.unwrap())).await.unwrap();
+        for _ in 0..MAX_IN_FLIGHT + 8 {
+            sender.send(AlertChange::Raised(sample_notification("pool a").alert.unwrap())).await.unwrap();
         }
-        for _ in 0..MOST_UNDER_WAY + 8 {
+        for _ in 0..MAX_IN_FLIGHT + 8 {
             let mail = tokio::time::timeout(Duration::from_secs(20), mails.recv()).await;
             assert!(mail.expect("it does not wait for the webhook").is_some());
         }
@@ -418,21 +430,21 @@ mod tests {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 if let Ok(stream) = TlsAcceptor::from(Arc::new(tls.clone())).accept(stream).await {
-                    converse(stream, |_| "250 ok").await;
+                    serve_smtp(stream, |_| "250 ok").await;
                 }
             }
         });
         let mail = mail(&server, Encryption::Tls, "a@example.org").unwrap();
-        let stranger = send(&mail, &[], &news("pool a"), &mut Outcomes::default()).await.err().unwrap();
+        let stranger = send(&mail, &[], &sample_notification("pool a"), &mut Outcomes::default()).await.err().unwrap();
         assert!(stranger.why.contains("certificate"), "{}", stranger.why);
         let known = ureq::tls::Certificate::from_der(made.cert.der()).to_owned();
-        assert!(send(&mail, &[known], &news("pool a"), &mut Outcomes::default()).await.is_ok());
+        assert!(send(&mail, &[known], &sample_notification("pool a"), &mut Outcomes::default()).await.is_ok());
     }
 
     #[test]
-    fn each_mistake_is_named_and_a_password_never_crosses_a_network_as_it_is() {
+    fn invalid_settings_are_named_and_passwords_require_tls() {
         let good = mail("mail.example.org:587", Encryption::StartTls, "a@example.org").unwrap();
-        assert_eq!(Mail::of_setting(&good.to_setting()), Some(good));
+        assert_eq!(Mail::from_setting(&good.to_setting()), Some(good));
         for (server, to) in
             [("mail", "a@b.org"), ("m:25", ""), ("m:25", "a@b.org, x"), ("m:25", "a@b.org\r\nBcc: c@d.org")]
         {

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use crate::{
-    alert::{Alert, Change},
+    alert::{Alert, AlertChange},
     http,
     store::Store,
 };
@@ -20,14 +20,14 @@ use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
 
 /// Delay before each retry; after the last retry the notification is dropped.
-const PAUSES_S: [u64; 5] = [1, 5, 30, 120, 600];
+const RETRY_DELAYS_S: [u64; 5] = [1, 5, 30, 120, 600];
 /// Timeout of a webhook request, and of each SMTP step.
-const ANSWER_TIME: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum deliveries in flight per channel, including retries; further ones queue.
-const MOST_UNDER_WAY: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// Queue capacity per channel. On overflow the newest notifications are dropped; the pages still show the alerts.
-const MOST_WAITING: usize = 1_024;
+const MAX_QUEUED: usize = 1_024;
 
 /// The key under which a chosen [`Format`] is stored. It is apart from the URL, which release 0.3.0 reads as it is.
 const WEBHOOK_FORMAT: &str = "webhook_format";
@@ -37,21 +37,21 @@ const RESOLVED: &str = "resolved";
 
 /// A notification channel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Way {
+pub(crate) enum NotificationChannel {
     Webhook,
     Email,
 }
 
-impl Way {
+impl NotificationChannel {
     /// The key of its setting.
-    const fn setting(self) -> &'static str {
+    const fn setting_key(self) -> &'static str {
         match self {
             Self::Webhook => "webhook",
             Self::Email => "email",
         }
     }
 
-    const fn word(self) -> &'static str {
+    const fn as_str(self) -> &'static str {
         match self {
             Self::Webhook => "webhook",
             Self::Email => "mail server",
@@ -60,10 +60,10 @@ impl Way {
 }
 
 /// A failed delivery.
-struct Failure {
+struct DeliveryError {
     why: String,
     /// Whether a retry may succeed.
-    may_pass: bool,
+    is_retryable: bool,
 }
 
 /// Why a test notification failed.
@@ -77,7 +77,7 @@ pub(crate) enum TestError {
 
 /// One notification.
 #[derive(Clone, Debug)]
-struct News {
+struct Notification {
     /// The sending console's name.
     console: Arc<str>,
     /// `raised`, `worse`, `resolved`, or `test`, which is about no alert.
@@ -85,13 +85,13 @@ struct News {
     alert: Option<Alert>,
 }
 
-impl News {
+impl Notification {
     /// In one line, as chat programs and mail boxes show it.
-    fn line(&self) -> String {
+    fn summary(&self) -> String {
         match &self.alert {
             None => format!("This is a test of the console {}.", self.console),
             Some(Alert { finding, .. }) => {
-                format!("{}: {}: {}: {}", self.event, finding.severity.word(), finding.object, finding.text)
+                format!("{}: {}: {}: {}", self.event, finding.severity.as_str(), finding.object, finding.text)
             }
         }
     }
@@ -101,14 +101,14 @@ impl News {
 #[derive(Clone)]
 pub(crate) struct Notifier {
     store: Store,
-    hook: ureq::Agent,
+    http_agent: ureq::Agent,
     /// The sending console's name.
     name: Arc<str>,
 }
 
 impl Notifier {
     pub(crate) fn new(store: Store, name: &str) -> Self {
-        Self { store, hook: http::agent(ANSWER_TIME, None, &http::authorities()), name: name.into() }
+        Self { store, http_agent: http::agent(DELIVERY_TIMEOUT, None, &http::system_cas()), name: name.into() }
     }
 
     /// Sets the webhook URL; an empty one disables it. Without a format, the URL decides.
@@ -118,29 +118,29 @@ impl Notifier {
         }
         let format = format.map(Format::name).unwrap_or_default().to_owned();
         self.store.put_setting(WEBHOOK_FORMAT, format).await.map_err(|error| error.to_string())?;
-        self.set(Way::Webhook, url.to_owned()).await
+        self.set(NotificationChannel::Webhook, url.to_owned()).await
     }
 
     /// Stores the e-mail settings; `None` disables e-mail.
     pub(crate) async fn set_email(&self, mail: Option<&Mail>) -> Result<(), String> {
-        self.set(Way::Email, mail.map(Mail::to_setting).unwrap_or_default()).await
+        self.set(NotificationChannel::Email, mail.map(Mail::to_setting).unwrap_or_default()).await
     }
 
-    async fn set(&self, way: Way, value: String) -> Result<(), String> {
-        self.store.put_setting(way.setting(), value).await.map_err(|error| error.to_string())
+    async fn set(&self, channel: NotificationChannel, value: String) -> Result<(), String> {
+        self.store.put_setting(channel.setting_key(), value).await.map_err(|error| error.to_string())
     }
 
     /// Returns the configured destinations, for display.
-    pub(crate) async fn told(&self) -> Vec<String> {
+    pub(crate) async fn destinations(&self) -> Vec<String> {
         let mut told = Vec::new();
-        told.extend(self.setting(Way::Webhook).await);
-        told.extend(self.mail().await.map(|mail| mail.to()));
+        told.extend(self.setting(NotificationChannel::Webhook).await);
+        told.extend(self.mail().await.map(|mail| mail.recipients()));
         told
     }
 
     /// Where alerts are posted; empty if nowhere.
     pub(crate) async fn webhook(&self) -> String {
-        self.setting(Way::Webhook).await.unwrap_or_default()
+        self.setting(NotificationChannel::Webhook).await.unwrap_or_default()
     }
 
     /// The format that was chosen for the webhook, if any.
@@ -150,67 +150,71 @@ impl Notifier {
 
     /// Returns the e-mail settings, if any.
     pub(crate) async fn mail(&self) -> Option<Mail> {
-        Mail::of_setting(&self.setting(Way::Email).await?)
+        Mail::from_setting(&self.setting(NotificationChannel::Email).await?)
     }
 
     /// Sends a test once and says what was answered.
-    pub(crate) async fn test(&self, way: Way) -> Result<String, TestError> {
-        let setting = self.setting(way).await.ok_or(TestError::NotSet(way.word()))?;
-        let news = News { console: Arc::clone(&self.name), event: "test", alert: None };
-        self.send(way, &setting, &news, &mut Outcomes::default())
+    pub(crate) async fn test(&self, channel: NotificationChannel) -> Result<String, TestError> {
+        let setting = self.setting(channel).await.ok_or(TestError::NotSet(channel.as_str()))?;
+        let notification = Notification { console: Arc::clone(&self.name), event: "test", alert: None };
+        self.send(channel, &setting, &notification, &mut Outcomes::default())
             .await
             .map_err(|failure| TestError::Failed(failure.why))
     }
 
     /// Delivers alert changes until the monitor stops. Each channel has its own queue, so that a stuck one does not
     /// block the other.
-    pub(crate) async fn run(self, mut changes: mpsc::Receiver<Change>) {
-        let (hook, for_hook) = mpsc::channel(MOST_WAITING);
-        let (mail, for_mail) = mpsc::channel(MOST_WAITING);
+    pub(crate) async fn run(self, mut changes: mpsc::Receiver<AlertChange>) {
+        let (hook, for_hook) = mpsc::channel(MAX_QUEUED);
+        let (mail, for_mail) = mpsc::channel(MAX_QUEUED);
         let console = Arc::clone(&self.name);
         let sorting = async move {
             while let Some(change) = changes.recv().await {
                 let (event, alert) = match change {
-                    Change::Raised(alert) => ("raised", alert),
-                    Change::Worse(alert) => ("worse", alert),
-                    Change::Resolved(alert) => (RESOLVED, alert),
+                    AlertChange::Raised(alert) => ("raised", alert),
+                    AlertChange::Escalated(alert) => ("worse", alert),
+                    AlertChange::Resolved(alert) => (RESOLVED, alert),
                     // These changes are shown only in the pages.
-                    Change::Updated(_) | Change::Acknowledged(_) => continue,
+                    AlertChange::Updated(_) | AlertChange::Acknowledged(_) => continue,
                 };
-                let news = News { console: Arc::clone(&console), event, alert: Some(alert) };
-                for (way, queue) in [(Way::Webhook, &hook), (Way::Email, &mail)] {
-                    if queue.try_send(news.clone()).is_err() {
+                let notification = Notification { console: Arc::clone(&console), event, alert: Some(alert) };
+                for (channel, queue) in [(NotificationChannel::Webhook, &hook), (NotificationChannel::Email, &mail)] {
+                    if queue.try_send(notification.clone()).is_err() {
                         tracing::warn!(
                             "the {} queue is full; an alert was not sent and appears only in the console",
-                            way.word()
+                            channel.as_str()
                         );
                     }
                 }
             }
         };
-        tokio::join!(sorting, self.deliver_all(Way::Webhook, for_hook), self.deliver_all(Way::Email, for_mail));
+        tokio::join!(
+            sorting,
+            self.deliver_all(NotificationChannel::Webhook, for_hook),
+            self.deliver_all(NotificationChannel::Email, for_mail)
+        );
     }
 
     /// Delivers a channel's notifications concurrently, so that a failing one does not block the others.
-    async fn deliver_all(&self, way: Way, mut waiting: mpsc::Receiver<News>) {
+    async fn deliver_all(&self, channel: NotificationChannel, mut waiting: mpsc::Receiver<Notification>) {
         let mut delivering = JoinSet::new();
-        while let Some(news) = waiting.recv().await {
+        while let Some(notification) = waiting.recv().await {
             while delivering.try_join_next().is_some() {}
-            if delivering.len() >= MOST_UNDER_WAY {
+            if delivering.len() >= MAX_IN_FLIGHT {
                 delivering.join_next().await;
             }
             let notifier = self.clone();
-            delivering.spawn(async move { notifier.deliver(way, &news).await });
+            delivering.spawn(async move { notifier.deliver(channel, &notification).await });
         }
     }
 
-    async fn deliver(&self, way: Way, news: &News) {
+    async fn deliver(&self, channel: NotificationChannel, notification: &Notification) {
         let mut outcomes = Outcomes::default();
-        for pause_s in PAUSES_S.into_iter().map(Some).chain([None]) {
+        for pause_s in RETRY_DELAYS_S.into_iter().map(Some).chain([None]) {
             // Reread on each attempt, so that correcting a wrong address takes effect.
-            let Some(setting) = self.setting(way).await else { return };
-            let Err(failure) = self.send(way, &setting, news, &mut outcomes).await else { return };
-            match pause_s.filter(|_| failure.may_pass) {
+            let Some(setting) = self.setting(channel).await else { return };
+            let Err(failure) = self.send(channel, &setting, notification, &mut outcomes).await else { return };
+            match pause_s.filter(|_| failure.is_retryable) {
                 Some(pause_s) => sleep(Duration::from_secs(pause_s)).await,
                 None => {
                     tracing::warn!("an alert notification was not delivered to all recipients: {}", failure.why);
@@ -218,36 +222,44 @@ impl Notifier {
                 }
             }
             // Do not retry a resolved alert: "raised" could arrive after "resolved".
-            if self.is_outdated(news).await {
+            if self.is_outdated(notification).await {
                 return;
             }
         }
     }
 
-    async fn is_outdated(&self, news: &News) -> bool {
-        match &news.alert {
-            Some(alert) if news.event != RESOLVED => self.store.is_resolved(alert.id).await.unwrap_or(false),
+    async fn is_outdated(&self, notification: &Notification) -> bool {
+        match &notification.alert {
+            Some(alert) if notification.event != RESOLVED => self.store.is_resolved(alert.id).await.unwrap_or(false),
             Some(_) | None => false,
         }
     }
 
     /// Makes one delivery attempt and returns a summary. `outcomes` holds the results of earlier attempts.
-    async fn send(&self, way: Way, setting: &str, news: &News, outcomes: &mut Outcomes) -> Result<String, Failure> {
-        match way {
-            Way::Webhook => webhook::post(&self.hook, setting, self.webhook_format().await, news).await,
-            Way::Email => {
-                let damaged = || Failure {
+    async fn send(
+        &self,
+        channel: NotificationChannel,
+        setting: &str,
+        notification: &Notification,
+        outcomes: &mut Outcomes,
+    ) -> Result<String, DeliveryError> {
+        match channel {
+            NotificationChannel::Webhook => {
+                webhook::post(&self.http_agent, setting, self.webhook_format().await, notification).await
+            }
+            NotificationChannel::Email => {
+                let damaged = || DeliveryError {
                     why: "the stored e-mail settings are corrupt; set them again with `pflex alert email`".into(),
-                    may_pass: false,
+                    is_retryable: false,
                 };
-                let mail = Mail::of_setting(setting).ok_or_else(damaged)?;
-                email::send(&mail, &http::authorities(), news, outcomes).await
+                let mail = Mail::from_setting(setting).ok_or_else(damaged)?;
+                email::send(&mail, &http::system_cas(), notification, outcomes).await
             }
         }
     }
 
-    async fn setting(&self, way: Way) -> Option<String> {
-        let setting = self.store.setting(way.setting()).await.unwrap_or_else(|error| {
+    async fn setting(&self, channel: NotificationChannel) -> Option<String> {
+        let setting = self.store.setting(channel.setting_key()).await.unwrap_or_else(|error| {
             tracing::error!("cannot read a notification setting: {error}: {:?}", std::error::Error::source(&error));
             None
         });
@@ -261,7 +273,7 @@ mod tests {
     use crate::alert::{Finding, Rule, Severity};
 
     /// Returns a sample notification about `object`.
-    pub(super) fn news(object: &str) -> News {
+    pub(super) fn sample_notification(object: &str) -> Notification {
         let finding = Finding {
             rule: Rule::Server,
             object: object.into(),
@@ -269,18 +281,18 @@ mod tests {
             text: "it does not answer".into(),
         };
         let alert = Alert { id: 3, finding, raised_at_ms: 0, acknowledged: None, resolved_at_ms: None };
-        News { console: "mgmt1".into(), event: "raised", alert: Some(alert) }
+        Notification { console: "mgmt1".into(), event: "raised", alert: Some(alert) }
     }
 
     #[tokio::test]
-    async fn who_is_told_can_be_said_and_nobody_is_by_default() {
+    async fn destinations_are_configurable_and_empty_by_default() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
-        assert_eq!(notifier.told().await, Vec::<String>::new());
-        assert_eq!(notifier.test(Way::Webhook).await, Err(TestError::NotSet("webhook")));
-        assert_eq!(notifier.test(Way::Email).await, Err(TestError::NotSet("mail server")));
+        assert_eq!(notifier.destinations().await, Vec::<String>::new());
+        assert_eq!(notifier.test(NotificationChannel::Webhook).await, Err(TestError::NotSet("webhook")));
+        assert_eq!(notifier.test(NotificationChannel::Email).await, Err(TestError::NotSet("mail server")));
         notifier.set_webhook("https://hook.example/", None).await.unwrap();
-        assert_eq!(notifier.told().await, ["https://hook.example/"]);
+        assert_eq!(notifier.destinations().await, ["https://hook.example/"]);
         notifier.set_webhook("", None).await.unwrap();
-        assert_eq!(notifier.told().await, Vec::<String>::new());
+        assert_eq!(notifier.destinations().await, Vec::<String>::new());
     }
 }

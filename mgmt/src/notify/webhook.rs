@@ -3,19 +3,19 @@
 use serde_json::{Value, json};
 use ureq::Agent;
 
-use super::{Failure, Format, News};
+use super::{DeliveryError, Format, Notification};
 use crate::{http, show};
 
-pub(super) fn message(news: &News) -> Value {
-    let News { console, event, alert } = news;
-    let mut message = json!({"event": event, "console": &**console, "text": news.line()});
+pub(super) fn message(notification: &Notification) -> Value {
+    let Notification { console, event, alert } = notification;
+    let mut message = json!({"event": event, "console": &**console, "text": notification.summary()});
     if let Some(alert) = alert {
         let finding = &alert.finding;
         message["alert"] = json!({
             "id": alert.id,
             "rule": finding.rule.word(),
             "object": finding.object,
-            "severity": finding.severity.word(),
+            "severity": finding.severity.as_str(),
             "text": finding.text,
             "raised_at": show::time(alert.raised_at_ms),
             "resolved_at": alert.resolved_at_ms.map(show::time),
@@ -25,10 +25,15 @@ pub(super) fn message(news: &News) -> Value {
 }
 
 /// Posts one notification and returns a summary of the response.
-pub(super) async fn post(agent: &Agent, url: &str, format: Option<Format>, news: &News) -> Result<String, Failure> {
-    let url = http::parse_address(url).map_err(|why| Failure { why, may_pass: false })?;
+pub(super) async fn post(
+    agent: &Agent,
+    url: &str,
+    format: Option<Format>,
+    notification: &Notification,
+) -> Result<String, DeliveryError> {
+    let url = http::parse_address(url).map_err(|why| DeliveryError { why, is_retryable: false })?;
     let format = format.unwrap_or_else(|| Format::detect(&url));
-    let message = format.message(news);
+    let message = format.message(notification);
     let request = agent.post(&url).config().proxy(http::proxy_to(&url)).build();
     let posting =
         tokio::task::spawn_blocking(move || request.content_type("application/json").send(message.to_string()));
@@ -44,10 +49,10 @@ pub(super) async fn post(agent: &Agent, url: &str, format: Option<Format>, news:
                 _ => String::new(),
             };
             // Only server errors, timeouts and rate limits are worth a retry.
-            let may_pass = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
-            Err(Failure { why: format!("the webhook answered with status {status}{what_to_do}"), may_pass })
+            let is_retryable = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
+            Err(DeliveryError { why: format!("the webhook answered with status {status}{what_to_do}"), is_retryable })
         }
-        Err(error) => Err(Failure { why: format!("the webhook failed: {error}"), may_pass: true }),
+        Err(error) => Err(DeliveryError { why: format!("the webhook failed: {error}"), is_retryable: true }),
     }
 }
 
@@ -61,13 +66,13 @@ mod tests {
 
     use super::*;
     use crate::{
-        alert::{Alert, Change},
-        notify::{Notifier, Way, tests::news},
+        alert::{Alert, AlertChange},
+        notify::{NotificationChannel, Notifier, tests::sample_notification},
         store::Store,
     };
 
     /// Answers with each status in turn, and returns the body of each request.
-    async fn hook(statuses: &'static [u16]) -> (String, mpsc::Receiver<String>) {
+    async fn mock_receiver(statuses: &'static [u16]) -> (String, mpsc::Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
         let (sender, bodies) = mpsc::channel(8);
@@ -91,45 +96,45 @@ mod tests {
     #[tokio::test]
     async fn an_alert_reaches_a_webhook_that_fails_at_first() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
-        let (url, mut bodies) = hook(&[500, 200, 204, 302]).await;
+        let (url, mut bodies) = mock_receiver(&[500, 200, 204, 302]).await;
         notifier.set_webhook(&url, None).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
-        sender.send(Change::Raised(news("sds s1").alert.unwrap())).await.unwrap();
+        sender.send(AlertChange::Raised(sample_notification("sds s1").alert.unwrap())).await.unwrap();
         tokio::spawn(notifier.clone().run(changes));
         let (first, second) = (bodies.recv().await.unwrap(), bodies.recv().await.unwrap());
         assert_eq!(first, second);
         let body: Value = serde_json::from_str(&second).unwrap();
         assert_eq!((&body["event"], &body["alert"]["object"]), (&json!("raised"), &json!("sds s1")));
-        assert!(notifier.test(Way::Webhook).await.unwrap().contains("204"));
-        assert!(notifier.test(Way::Webhook).await.unwrap_err().to_string().contains("the final URL"));
+        assert!(notifier.test(NotificationChannel::Webhook).await.unwrap().contains("204"));
+        assert!(notifier.test(NotificationChannel::Webhook).await.unwrap_err().to_string().contains("the final URL"));
     }
 
     #[tokio::test]
-    async fn nobody_hears_that_an_alert_was_raised_after_it_is_over() {
+    async fn a_raised_notification_is_dropped_once_the_alert_resolves() {
         let store = Store::in_memory();
         let notifier = Notifier::new(store.clone(), "mgmt1");
-        let (url, mut bodies) = hook(&[500, 200, 200]).await;
+        let (url, mut bodies) = mock_receiver(&[500, 200, 200]).await;
         notifier.set_webhook(&url, None).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
         tokio::spawn(notifier.clone().run(changes));
-        let alert = news("sds s1").alert.unwrap();
+        let alert = sample_notification("sds s1").alert.unwrap();
         // Stored first, so that the retry cannot come earlier. The first attempt does not look at the store.
         let over = Alert { resolved_at_ms: Some(1), ..alert.clone() };
         store.put_alerts(vec![over.clone()]).await.unwrap();
-        sender.send(Change::Raised(alert)).await.unwrap();
+        sender.send(AlertChange::Raised(alert)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("raised"));
-        sender.send(Change::Resolved(over)).await.unwrap();
+        sender.send(AlertChange::Resolved(over)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("resolved"));
         // The first pause is over by then.
         tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
-        notifier.test(Way::Webhook).await.unwrap();
+        notifier.test(NotificationChannel::Webhook).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("test"), "nothing came between");
     }
 
     #[tokio::test]
     async fn each_chat_service_gets_its_own_json() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
-        let (url, mut bodies) = hook(&[200, 200, 204, 400]).await;
+        let (url, mut bodies) = mock_receiver(&[200, 200, 204, 400]).await;
         let text = "[pflex mgmt1] This is a test of the console mgmt1.";
         for (format, expected) in [
             (Format::Slack, json!({"text": text, "mrkdwn": false})),
@@ -137,16 +142,16 @@ mod tests {
             (Format::Discord, json!({"content": text, "allowed_mentions": {"parse": []}})),
         ] {
             notifier.set_webhook(&url, Some(format)).await.unwrap();
-            notifier.test(Way::Webhook).await.unwrap();
+            notifier.test(NotificationChannel::Webhook).await.unwrap();
             assert_eq!(serde_json::from_str::<Value>(&bodies.recv().await.unwrap()).unwrap(), expected);
         }
         notifier.set_webhook(&url, None).await.unwrap();
-        let refused = notifier.test(Way::Webhook).await.unwrap_err().to_string();
+        let refused = notifier.test(NotificationChannel::Webhook).await.unwrap_err().to_string();
         assert!(refused.ends_with("a format other than `json`"), "{refused}");
     }
 
     #[tokio::test]
-    async fn only_an_address_of_the_web_is_taken() {
+    async fn only_http_urls_are_accepted() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
         for bad in ["x", "file:///etc/passwd", "ftp://a/b", "https://"] {
             assert!(notifier.set_webhook(bad, None).await.is_err(), "{bad}");

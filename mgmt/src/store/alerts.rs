@@ -6,7 +6,7 @@ use super::{Store, StoreError, signed, unsigned};
 use crate::alert::{Alert, Finding, Rule, Severity};
 
 /// Number of resolved alerts kept: years for a healthy cluster, and a few MiB at most.
-const MOST_KEPT: i64 = 20_000;
+const MAX_RESOLVED: i64 = 20_000;
 
 const COLUMNS: &str =
     "id, rule, object, severity, text, raised_at_ms, acknowledged_by, acknowledged_at_ms, resolved_at_ms";
@@ -44,7 +44,7 @@ impl Store {
             }
             transaction.execute(
                 "DELETE FROM alerts WHERE resolved_at_ms IS NOT NULL AND id <= (SELECT max(id) FROM alerts) - ?",
-                [MOST_KEPT],
+                [MAX_RESOLVED],
             )?;
             transaction.commit()
         })
@@ -59,7 +59,7 @@ fn put(connection: &Connection, alert: &Alert) -> rusqlite::Result<()> {
         signed(alert.id),
         alert.finding.rule.word(),
         alert.finding.object,
-        alert.finding.severity.word(),
+        alert.finding.severity.as_str(),
         alert.finding.text,
         signed(alert.raised_at_ms),
         acknowledged.map(|(who, _)| who),
@@ -81,7 +81,7 @@ fn alert(row: &Row<'_>) -> rusqlite::Result<Option<Alert>> {
     let finding = Finding {
         rule,
         object: row.get("object")?,
-        severity: Severity::of(&row.get::<_, String>("severity")?),
+        severity: Severity::parse(&row.get::<_, String>("severity")?),
         text: row.get("text")?,
     };
     let who: Option<String> = row.get("acknowledged_by")?;
@@ -98,7 +98,7 @@ fn alert(row: &Row<'_>) -> rusqlite::Result<Option<Alert>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alert::Ledger;
+    use crate::alert::AlertTracker;
 
     #[tokio::test]
     async fn test_alert_history() {
@@ -109,15 +109,15 @@ mod tests {
             severity: Severity::Warning,
             text: text.into(),
         };
-        let mut ledger = Ledger::new(Vec::new(), 1);
-        let mut changes = ledger.settle(vec![finding("1 of 64")], 100);
-        changes.extend(ledger.acknowledge(1, "alice", 150));
-        changes.extend(ledger.settle(vec![finding("2 of 64")], 160));
+        let mut tracker = AlertTracker::new(Vec::new(), 1);
+        let mut changes = tracker.apply_findings(vec![finding("1 of 64")], 100);
+        changes.extend(tracker.acknowledge(1, "alice", 150));
+        changes.extend(tracker.apply_findings(vec![finding("2 of 64")], 160));
         store.put_alerts(changes.iter().map(|change| change.alert().clone()).collect()).await.unwrap();
         let (open, next) = store.open_alerts().await.unwrap();
-        assert_eq!((&open, next), (&ledger.open(), 2), "a console that starts goes on with what was open");
+        assert_eq!((&open, next), (&tracker.open_alerts(), 2), "a console that starts goes on with what was open");
 
-        let resolved = ledger.settle(Vec::new(), 200);
+        let resolved = tracker.apply_findings(Vec::new(), 200);
         store.put_alerts(resolved.iter().map(|change| change.alert().clone()).collect()).await.unwrap();
         assert_eq!(store.open_alerts().await.unwrap(), (Vec::new(), 2));
         let history = store.alerts(10).await.unwrap();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_open_is_in_the_history_however_long_it_has_been_open() {
+    async fn the_history_includes_old_open_alerts() {
         let store = Store::in_memory();
         let alert = |id, resolved_at_ms| {
             let (rule, severity) = (Rule::Degraded, Severity::Warning);

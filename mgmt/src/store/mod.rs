@@ -56,7 +56,7 @@ pub enum StoreError {
 pub(crate) struct Store {
     connection: Arc<Mutex<Connection>>,
     /// Whether the last operation failed. Samples are written continually, so this is always current.
-    fails: Arc<AtomicBool>,
+    last_operation_failed: Arc<AtomicBool>,
 }
 
 impl Store {
@@ -71,19 +71,19 @@ impl Store {
         // Closing any descriptor of a file releases all POSIX locks of the process on it. Without SQLite's lock, an outside reader
         // takes itself for the last connection and deletes the write-ahead log that this process still writes to.
         drop(file);
-        Self::prepared(Connection::open(&path)?)
+        Self::initialize(Connection::open(&path)?)
     }
 
-    fn prepared(mut connection: Connection) -> Result<Self, StoreError> {
+    fn initialize(mut connection: Connection) -> Result<Self, StoreError> {
         connection.pragma_update(None, "journal_mode", "WAL")?;
         connection.pragma_update(None, "synchronous", "NORMAL")?;
         Migrations::from_slice(MIGRATIONS).to_latest(&mut connection)?;
-        Ok(Self { connection: Arc::new(Mutex::new(connection)), fails: Arc::default() })
+        Ok(Self { connection: Arc::new(Mutex::new(connection)), last_operation_failed: Arc::default() })
     }
 
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
-        Self::prepared(Connection::open_in_memory().unwrap()).unwrap()
+        Self::initialize(Connection::open_in_memory().unwrap()).unwrap()
     }
 
     /// Runs `work` on the connection, in a blocking thread.
@@ -96,12 +96,12 @@ impl Store {
             work(&mut connection.lock().expect("no code panics while it holds this lock"))
         });
         let done = done.await.expect("work on the database does not panic and is not cancelled");
-        self.fails.store(done.is_err(), Relaxed);
+        self.last_operation_failed.store(done.is_err(), Relaxed);
         Ok(done?)
     }
 
-    pub(crate) fn is_well(&self) -> bool {
-        !self.fails.load(Relaxed)
+    pub(crate) fn is_healthy(&self) -> bool {
+        !self.last_operation_failed.load(Relaxed)
     }
 }
 
@@ -119,12 +119,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_database_that_fails_is_not_well_until_it_works_again() {
+    async fn a_failing_database_is_unhealthy_until_it_recovers() {
         let store = Store::in_memory();
         assert!(store.run(|connection| connection.execute("DELETE FROM nothing", [])).await.is_err());
-        assert!(!store.is_well());
+        assert!(!store.is_healthy());
         store.setting("webhook").await.unwrap();
-        assert!(store.is_well());
+        assert!(store.is_healthy());
     }
 
     #[test]

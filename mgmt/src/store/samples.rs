@@ -3,7 +3,7 @@
 use rusqlite::{Connection, params};
 
 use super::{Store, StoreError, signed, unsigned};
-use crate::samples::{Metric, Point, TIERS, Tier, thin_out};
+use crate::samples::{Metric, Point, TIERS, Tier, downsample};
 
 impl Store {
     /// Stores new samples, downsamples completed spans, and deletes expired samples.
@@ -13,7 +13,7 @@ impl Store {
             let finest = TIERS[0];
             let at_s = now_s / finest.span_s * finest.span_s;
             for (metric, value) in &values {
-                put(&transaction, finest, *metric, &Point { at_s, mean: *value, most: *value })?;
+                put(&transaction, finest, *metric, &Point { at_s, mean: *value, peak: *value })?;
             }
             for pair in TIERS.windows(2) {
                 for metric in Metric::ALL {
@@ -21,7 +21,7 @@ impl Store {
                 }
             }
             for tier in TIERS {
-                let oldest = now_s.saturating_sub(tier.kept_s);
+                let oldest = now_s.saturating_sub(tier.retention_s);
                 let sql = "DELETE FROM samples WHERE span_s = ? AND metric = ? AND at_s < ?";
                 for metric in Metric::ALL {
                     let values = params![signed(tier.span_s), metric.code(), signed(oldest)];
@@ -50,12 +50,12 @@ fn coarsen(connection: &Connection, fine: Tier, coarse: Tier, metric: Metric, no
         return Ok(());
     }
     let points = points(connection, fine, metric, from..until)?;
-    thin_out(&points, coarse.span_s).iter().try_for_each(|point| put(connection, coarse, metric, point))
+    downsample(&points, coarse.span_s).iter().try_for_each(|point| put(connection, coarse, metric, point))
 }
 
 fn put(connection: &Connection, tier: Tier, metric: Metric, point: &Point) -> rusqlite::Result<()> {
     let sql = "INSERT OR REPLACE INTO samples (span_s, metric, at_s, mean, most) VALUES (?, ?, ?, ?, ?)";
-    let values = params![signed(tier.span_s), metric.code(), signed(point.at_s), point.mean, point.most];
+    let values = params![signed(tier.span_s), metric.code(), signed(point.at_s), point.mean, point.peak];
     connection.prepare_cached(sql)?.execute(values).map(drop)
 }
 
@@ -70,7 +70,7 @@ fn points(
     let mut statement = connection.prepare_cached(sql)?;
     let values = params![signed(tier.span_s), metric.code(), signed(range.start), signed(range.end)];
     let point =
-        |row: &rusqlite::Row<'_>| Ok(Point { at_s: unsigned(row.get(0)?), mean: row.get(1)?, most: row.get(2)? });
+        |row: &rusqlite::Row<'_>| Ok(Point { at_s: unsigned(row.get(0)?), mean: row.get(1)?, peak: row.get(2)? });
     statement.query_map(values, point)?.collect()
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn samples_are_thinned_out_and_forgotten() {
+    async fn samples_are_downsampled_and_expire() {
         let store = Store::in_memory();
         let metric = Metric::UsedBytes;
         for now_s in (6_000..6_130).step_by(10) {
@@ -87,9 +87,9 @@ mod tests {
         }
         let minutes = store.points(TIERS[1], metric, 0).await.unwrap();
         assert_eq!(minutes.len(), 2, "the minute that goes on is not there yet");
-        assert_eq!(minutes[0], Point { at_s: 6_000, mean: 6_025.0, most: 6_050.0 });
+        assert_eq!(minutes[0], Point { at_s: 6_000, mean: 6_025.0, peak: 6_050.0 });
 
-        let much_later = 6_000 + TIERS[0].kept_s * 2;
+        let much_later = 6_000 + TIERS[0].retention_s * 2;
         store.put_samples(much_later, vec![(metric, 1.0)]).await.unwrap();
         assert_eq!(store.points(TIERS[0], metric, 0).await.unwrap().len(), 1);
         let minutes = store.points(TIERS[1], metric, 0).await.unwrap();

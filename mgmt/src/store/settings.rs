@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_setting_is_what_was_said_last() {
+    async fn a_setting_keeps_its_last_value() {
         let store = Store::in_memory();
         assert_eq!(store.setting("webhook").await.unwrap(), None);
         for value in ["a", "b"] {

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::{
     App,
-    action::{ACTIONS, Given, Refusal},
+    action::{ACTIONS, ActionError, ActionParams},
     lists::List,
     pages::{status_of, status_of_error},
     table, unknown,
@@ -31,10 +31,10 @@ use crate::{
 };
 
 /// The header that carries the CSRF token.
-const PROOF: &str = "x-csrf-token";
+const CSRF_HEADER: &str = "x-csrf-token";
 
 /// Builds a JSON error response.
-pub(crate) fn refused(status: StatusCode, why: &str) -> Response {
+pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
     (status, Json(json!({"error": why}))).into_response()
 }
 
@@ -46,8 +46,8 @@ pub(super) async fn list(
     Query(query): Query<table::Query>,
 ) -> Response {
     let table = match list.table(&app, &viewer, "").await {
-        Ok(table) => table.arranged(&query),
-        Err(error) => return refused(status_of_error(&error), &explain(&error)),
+        Ok(table) => table.filter_and_sort(&query),
+        Err(error) => return error_response(status_of_error(&error), &explain(&error)),
     };
     let mut response = match query.format.as_str() {
         "" | "json" => Json(table.json()).into_response(),
@@ -56,7 +56,7 @@ pub(super) async fn list(
             let kind = "text/csv; charset=utf-8".to_owned();
             ([(header::CONTENT_TYPE, kind), (header::CONTENT_DISPOSITION, name)], table.csv()).into_response()
         }
-        _ => refused(StatusCode::BAD_REQUEST, "`format` must be `json` or `csv`"),
+        _ => error_response(StatusCode::BAD_REQUEST, "`format` must be `json` or `csv`"),
     };
     if let Some(warning) = &table.warning {
         unknown::warn(&mut response, warning);
@@ -68,7 +68,7 @@ pub(super) async fn list(
 pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let view = app.monitor.view();
     let Some(reading) = &view.reading else {
-        return refused(StatusCode::SERVICE_UNAVAILABLE, "the cluster has not answered yet");
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has not answered yet");
     };
     let status = &reading.status;
     let reasons = status.reasons.iter();
@@ -87,7 +87,7 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
         "provisioned_bytes": status.provisioned_bytes,
         "open_alerts": view.alerts.len(),
         "read_at": show::time(view.read_at_ms),
-        "silent_since": view.silent.as_ref().map(|(since_ms, _)| show::time(*since_ms)),
+        "silent_since": view.unresponsive.as_ref().map(|(since_ms, _)| show::time(*since_ms)),
     }))
     .into_response()
 }
@@ -103,7 +103,7 @@ pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response 
             "bytes_per_second": io.bytes_per_second,
         })
     };
-    Json(app.monitor.view().measured.io.busiest.iter().map(one).collect::<Vec<_>>()).into_response()
+    Json(app.monitor.view().stats.io.busiest.iter().map(one).collect::<Vec<_>>()).into_response()
 }
 
 /// Verifies the whole token audit log and returns the result.
@@ -112,7 +112,7 @@ pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
         Ok(audit) => {
             Json(json!({"records": audit.records, "broken_at": audit.broken_at, "head": audit.head})).into_response()
         }
-        Err(error) => refused(status_of_error(&error), &explain(&error)),
+        Err(error) => error_response(status_of_error(&error), &explain(&error)),
     }
 }
 
@@ -130,20 +130,20 @@ pub(super) async fn samples(
 ) -> Response {
     let asked = match asked {
         Ok(Query(asked)) => asked,
-        Err(error) => return refused(error.status(), &error.body_text()),
+        Err(error) => return error_response(error.status(), &error.body_text()),
     };
     let Some(metric) = Metric::ALL.into_iter().find(|metric| metric.name() == asked.metric) else {
         let names = Metric::ALL.map(Metric::name).join(", ");
-        return refused(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
+        return error_response(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
     };
     let range_s = asked.range_s.unwrap_or(3_600);
     let (tier, now_s) = (tier_for(range_s), show::now_ms() / 1_000);
     match app.store.points(tier, metric, now_s.saturating_sub(range_s)).await {
         Ok(points) => {
-            let point = |point: &crate::samples::Point| json!({"at": show::time(point.at_s * 1_000), "mean": point.mean, "most": point.most});
+            let point = |point: &crate::samples::Point| json!({"at": show::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
             Json(json!({"span_s": tier.span_s, "points": points.iter().map(point).collect::<Vec<_>>()})).into_response()
         }
-        Err(error) => refused(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 
@@ -155,7 +155,7 @@ pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, Query(asked): Query<
             let one = |why: &pflex_proto::pb::Explanation| json!({"object": why.object, "state": why.state, "causes": why.causes.iter().map(cause).collect::<Vec<_>>()});
             Json(reply.explanations.iter().map(one).collect::<Vec<_>>()).into_response()
         }
-        Err(error) => refused(status_of_error(&error), &explain(&error)),
+        Err(error) => error_response(status_of_error(&error), &explain(&error)),
     }
 }
 
@@ -170,21 +170,21 @@ pub(super) async fn perform(
 ) -> Response {
     let body = match body {
         Ok(Json(body)) => body,
-        Err(error) => return refused(error.status(), &error.body_text()),
+        Err(error) => return error_response(error.status(), &error.body_text()),
     };
     let path = format!("{list}/{verb}");
     let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
-        return refused(StatusCode::NOT_FOUND, &format!("there is no action `{path}`"));
+        return error_response(StatusCode::NOT_FOUND, &format!("there is no action `{path}`"));
     };
-    let proof = headers.get(PROOF).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let outcome = match (viewer.asked_for_it(proof), Given::from_json(body)) {
-        (false, _) => Err(Refusal::Forged),
+    let proof = headers.get(CSRF_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let outcome = match (viewer.is_csrf_valid(proof), ActionParams::from_json(body)) {
+        (false, _) => Err(ActionError::Csrf),
         (true, Err(refusal)) => Err(refusal),
-        (true, Ok(given)) => super::action::run(action, &app, &viewer, &given, &query.into()).await,
+        (true, Ok(params)) => super::action::run(action, &app, &viewer, &params, &query.into()).await,
     };
     match outcome {
         Ok(done) if done.warnings.is_empty() => Json(json!({"done": done.text})).into_response(),
         Ok(done) => Json(json!({"done": done.text, "warnings": done.warnings})).into_response(),
-        Err(refusal) => refused(status_of(&refusal), &refusal.to_string()),
+        Err(refusal) => error_response(status_of(&refusal), &refusal.to_string()),
     }
 }

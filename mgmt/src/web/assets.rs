@@ -7,7 +7,7 @@ use axum::{
 };
 
 /// An upgraded console shows its new style within this time.
-const KEPT: &str = "max-age=300";
+const CACHE_MAX_AGE: &str = "max-age=300";
 
 pub(super) async fn asset(Path(name): Path<String>) -> Response {
     let (kind, content) = match name.as_str() {
@@ -16,5 +16,5 @@ pub(super) async fn asset(Path(name): Path<String>) -> Response {
         "icon.svg" => ("image/svg+xml", include_str!("assets/icon.svg")),
         _ => return StatusCode::NOT_FOUND.into_response(),
     };
-    ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, KEPT)], content).into_response()
+    ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, CACHE_MAX_AGE)], content).into_response()
 }

@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use pflex_proto::pb::{BackupRequest, cluster_client::ClusterClient};
 use tonic::Status;
 
-use super::{App, api::refused, pages::status_of_error};
+use super::{App, api::error_response, pages::status_of_error};
 use crate::{
     cluster::{ask, explain},
     login::Viewer,
@@ -23,10 +23,10 @@ use crate::{
 /// The download's URL path.
 pub(super) const PATH: &str = "/api/v1/cluster/backup";
 /// Timeout between two messages of the backup stream.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Renders the download link for the cluster page.
-pub(super) fn offer() -> Markup {
+pub(super) fn download_link() -> Markup {
     html! {
         p {
             a href=(PATH) download { "Download a backup" }
@@ -40,10 +40,10 @@ pub(super) fn offer() -> Markup {
 pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
     let parts = match ask!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
         Ok(parts) => parts,
-        Err(error) => return refused(status_of_error(&error), &explain(&error)),
+        Err(error) => return error_response(status_of_error(&error), &explain(&error)),
     };
     let parts = stream::try_unfold(parts, async |mut parts| {
-        let part = tokio::time::timeout(PATIENCE, parts.message()).await;
+        let part = tokio::time::timeout(STREAM_TIMEOUT, parts.message()).await;
         let part = part.map_err(|_| Status::deadline_exceeded("the MDM stopped sending"))??;
         Ok::<_, Status>(part.map(|part| (part.data, parts)))
     });

@@ -9,7 +9,7 @@ use crate::samples::Point;
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 120.0;
 /// Number of spans without a sample after which the line is broken rather than interpolated.
-const GAP: u64 = 3;
+const MAX_GAP_SPANS: u64 = 3;
 
 /// One line of a chart.
 pub(crate) struct Line {
@@ -31,15 +31,15 @@ pub(crate) struct Chart {
 
 impl Chart {
     pub(crate) fn markup(&self) -> Markup {
-        let peak = self.lines.iter().flat_map(|line| &line.points).map(|point| point.most).fold(0.0, f64::max);
+        let peak = self.lines.iter().flat_map(|line| &line.points).map(|point| point.peak).fold(0.0, f64::max);
         let top = ceiling(peak);
-        let said: Vec<_> = self.lines.iter().map(|line| format!("{} {}", line.name, self.now(line))).collect();
+        let said: Vec<_> = self.lines.iter().map(|line| format!("{} {}", line.name, self.latest_value(line))).collect();
         html! {
             figure.chart {
                 figcaption {
                     strong { (self.title) }
                     @for (index, line) in self.lines.iter().enumerate() {
-                        span class={ "key line-" (index) } { (line.name) " " b { (self.now(line)) } }
+                        span class={ "key line-" (index) } { (line.name) " " b { (self.latest_value(line)) } }
                     }
                 }
                 svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img"
@@ -57,7 +57,7 @@ impl Chart {
         }
     }
 
-    fn now(&self, line: &Line) -> String {
+    fn latest_value(&self, line: &Line) -> String {
         line.points.last().map_or_else(|| "–".to_owned(), |point| (self.unit)(point.mean))
     }
 
@@ -71,7 +71,7 @@ impl Chart {
         for point in &line.points {
             let x = point.at_s.saturating_sub(self.range_s.start) as f64 * WIDTH / self.length_s() as f64;
             let y = HEIGHT - point.mean * HEIGHT / top;
-            let joined = before.is_some_and(|before| point.at_s.saturating_sub(before) <= GAP * self.span_s);
+            let joined = before.is_some_and(|before| point.at_s.saturating_sub(before) <= MAX_GAP_SPANS * self.span_s);
             let step = if joined { 'L' } else { 'M' };
             write!(path, "{step}{x:.1} {y:.1}").expect("writing to a string does not fail");
             before = Some(point.at_s);
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_line_is_broken_where_nothing_was_measured() {
-        let point = |at_s, mean| Point { at_s, mean, most: mean };
+        let point = |at_s, mean| Point { at_s, mean, peak: mean };
         let line = Line { name: "reads", points: vec![point(100, 0.0), point(110, 5.0), point(200, 10.0)] };
         let chart = Chart { title: "IO", lines: vec![line], unit: |v| v.to_string(), range_s: 100..200, span_s: 10 };
         assert_eq!(chart.path(&chart.lines[0], 10.0), "M0.0 120.0L60.0 60.0M600.0 0.0");

@@ -15,13 +15,15 @@ use axum::{
     serve::{IncomingStream, Listener},
 };
 use futures::Stream as _;
-use pflex_common::net::{ConnectionLimits, Guarded, Https, Incoming, Peer, TlsContext, incoming_within};
+use pflex_common::net::{
+    AcceptedConnection, ConnectionLimits, Https, Incoming, Peer, TlsContext, incoming_with_limits,
+};
 use tokio::net::TcpListener;
 
 use super::App;
 
 /// 200 viewers with six connections each.
-const MOST_CONNECTIONS: usize = 1_500;
+const MAX_CONNECTIONS: usize = 1_500;
 
 /// Content security policy: same-origin resources only, no inline scripts, no framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -42,22 +44,22 @@ pub(super) async fn harden(mut response: Response) -> Response {
 
 /// The TCP peer: a browser or the reverse proxy.
 #[derive(Clone, Debug)]
-pub(crate) struct Neighbour {
+pub(crate) struct TcpPeer {
     address: IpAddr,
     is_encrypted: bool,
     peer: Peer,
 }
 
-impl Neighbour {
+impl TcpPeer {
     /// Keeps the connection of an authenticated request from being evicted when the port is full.
     pub(crate) fn mark_authenticated(request: &Extensions) {
-        if let Some(ConnectInfo(neighbour)) = request.get::<ConnectInfo<Self>>() {
-            neighbour.peer.mark_authenticated();
+        if let Some(ConnectInfo(tcp_peer)) = request.get::<ConnectInfo<Self>>() {
+            tcp_peer.peer.mark_authenticated();
         }
     }
 }
 
-impl Connected<IncomingStream<'_, Connections>> for Neighbour {
+impl Connected<IncomingStream<'_, Connections>> for TcpPeer {
     fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
         Self {
             address: stream.remote_addr().ip().to_canonical(),
@@ -69,23 +71,23 @@ impl Connected<IncomingStream<'_, Connections>> for Neighbour {
 
 /// The originating client, directly connected or behind the proxy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Browser {
+pub(crate) struct RemoteClient {
     /// The address used for login throttling, rather than the console's or the proxy's.
     pub(crate) address: IpAddr,
     /// Whether the client uses TLS, so that its cookies can be marked `Secure`.
     pub(crate) is_secure: bool,
 }
 
-impl Browser {
+impl RemoteClient {
     /// Resolves the client. `X-Forwarded-For` can be forged, so only its last entry, added by the configured proxy, is
     /// trusted.
-    fn of(neighbour: &Neighbour, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
-        if proxy != Some(neighbour.address) {
-            return Self { address: neighbour.address, is_secure: neighbour.is_encrypted };
+    fn resolve(tcp_peer: &TcpPeer, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
+        if proxy != Some(tcp_peer.address) {
+            return Self { address: tcp_peer.address, is_secure: tcp_peer.is_encrypted };
         }
         let last = headers.get_all(FORWARDED_FOR).iter().next_back().and_then(|value| value.to_str().ok());
         let last = last.and_then(|list| list.rsplit(',').next()).and_then(|entry| address(entry.trim()));
-        Self { address: last.unwrap_or(neighbour.address), is_secure: true }
+        Self { address: last.unwrap_or(tcp_peer.address), is_secure: true }
     }
 }
 
@@ -97,13 +99,13 @@ fn address(text: &str) -> Option<IpAddr> {
     text.parse().ok().or_else(with_port).map(|address: IpAddr| address.to_canonical())
 }
 
-impl FromRequestParts<Arc<App>> for Browser {
+impl FromRequestParts<Arc<App>> for RemoteClient {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Infallible> {
-        let ConnectInfo(neighbour) =
-            parts.extensions.get::<ConnectInfo<Neighbour>>().expect("the server is built with connect info");
-        Ok(Self::of(neighbour, app.tls_proxy, &parts.headers))
+        let ConnectInfo(tcp_peer) =
+            parts.extensions.get::<ConnectInfo<TcpPeer>>().expect("the server is built with connect info");
+        Ok(Self::resolve(tcp_peer, app.tls_proxy, &parts.headers))
     }
 }
 
@@ -114,24 +116,24 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn of(listener: TcpListener, https: Https, tls: &TlsContext) -> std::io::Result<Self> {
+    pub(crate) fn new(listener: TcpListener, https: Https, tls: &TlsContext) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
         Ok(Self {
-            incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS), tls).with_https(https),
+            incoming: incoming_with_limits(listener, ConnectionLimits::new(MAX_CONNECTIONS), tls).with_https(https),
             address,
         })
     }
 }
 
 impl Listener for Connections {
-    type Io = Guarded;
+    type Io = AcceptedConnection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Guarded, SocketAddr) {
+    async fn accept(&mut self) -> (AcceptedConnection, SocketAddr) {
         loop {
             match poll_fn(|context| Pin::new(&mut self.incoming).poll_next(context)).await {
                 Some(Ok(stream)) => {
-                    let browser = stream.peer().ends().map_or(self.address, |(browser, _)| browser);
+                    let browser = stream.peer().socket_addresses().map_or(self.address, |(browser, _)| browser);
                     return (stream, browser);
                 }
                 // The listener pauses by itself after an error.
@@ -151,13 +153,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_proxy_says_who_is_behind_it_and_only_its_own_entry_counts() {
+    fn only_the_proxys_own_forwarded_for_entry_is_trusted() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let proxy = Some(ip("10.0.0.9"));
         let seen = |from: &str, proxy, said: &[&'static str]| {
             let headers = said.iter().map(|line| (FORWARDED_FOR.parse().unwrap(), HeaderValue::from_static(line)));
-            let neighbour = Neighbour { address: ip(from), is_encrypted: false, peer: Peer::new(None, None) };
-            let browser = Browser::of(&neighbour, proxy, &headers.collect());
+            let tcp_peer = TcpPeer { address: ip(from), is_encrypted: false, peer: Peer::new(None, None) };
+            let browser = RemoteClient::resolve(&tcp_peer, proxy, &headers.collect());
             (browser.address.to_string(), browser.is_secure)
         };
         let is = |address: &str, is_secure| (address.to_owned(), is_secure);

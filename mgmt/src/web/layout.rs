@@ -6,14 +6,14 @@ use axum::{
 };
 use maud::{DOCTYPE, Markup, html};
 
-use super::{App, lists::List, rows::role_word};
-use crate::{cluster::View, login::Viewer, show};
+use super::{App, lists::List, rows::role_name};
+use crate::{cluster::ClusterView, login::Viewer, show};
 
 /// A page's own part.
 pub(crate) struct Page<'a> {
     pub(crate) title: &'a str,
     /// The address that the menu marks.
-    pub(crate) at: &'a str,
+    pub(crate) menu_path: &'a str,
     pub(crate) body: Markup,
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
     let open = view.alerts.iter().filter(|alert| alert.acknowledged.is_none()).count();
     let item = |href: &str, title: &str| {
-        html! { a href=(href) aria-current=[(page.at == href).then_some("page")] { (title) } }
+        html! { a href=(href) aria-current=[(page.menu_path == href).then_some("page")] { (title) } }
     };
     let body = html! {
         a.skip href="#main" { "Skip to content" }
@@ -31,8 +31,8 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
             a.brand href="/" { "pflex" }
             nav aria-label="Pages" {
                 (item("/", "Overview"))
-                @for list in List::ALL.into_iter().filter(|list| list.is_in_menu() && viewer.may(list.role())) {
-                    a href=(list.path()) aria-current=[(page.at == list.path()).then_some("page")] {
+                @for list in List::ALL.into_iter().filter(|list| list.is_in_menu() && viewer.has_role(list.role())) {
+                    a href=(list.path()) aria-current=[(page.menu_path == list.path()).then_some("page")] {
                         (list.title())
                         @if matches!(list, List::Alerts) { span #alert-count data-live { @if open > 0 { span.count { (open) } } } }
                     }
@@ -41,12 +41,12 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
             }
             form.who method="post" action="/logout" {
                 input type="hidden" name="csrf" value=(viewer.csrf());
-                span { (viewer.name) " · " (role_word(viewer.role)) }
+                span { (viewer.name) " · " (role_name(viewer.role)) }
                 button.plain { "Log out" }
             }
         }
         // The overview has its own, larger health display.
-        @if page.at != "/" { section #verdict .verdict-line data-live aria-label="Cluster health" { (verdict_line(&view)) } }
+        @if page.menu_path != "/" { section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view)) } }
         p #unheard .notice.bad role="alert" hidden { "The console is not responding; this page may be out of date." }
         main #main tabindex="-1" {
             @if let Some(notice) = notice {
@@ -60,16 +60,16 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
 }
 
 /// The state of the cluster in one line, on every page.
-fn verdict_line(view: &View) -> Markup {
+fn health_line(view: &ClusterView) -> Markup {
     let health = view.reading.as_ref().map_or("", |reading| reading.health());
     html! {
-        @if let Some((since_ms, why)) = &view.silent {
+        @if let Some((since_ms, why)) = &view.unresponsive {
             span.state.bad { "not responding" }
             " The cluster has not answered for " (show::duration(show::now_ms().saturating_sub(*since_ms))) ": " (why) "."
         } @else if health.is_empty() {
             span.state.quiet { "waiting" } " Connecting to the cluster."
         } @else {
-            span class={ "state " (super::table::Tone::of(health).class()) } { (health) }
+            span class={ "state " (super::table::Tone::from_state(health).class()) } { (health) }
             @match view.alerts.first() {
                 Some(alert) => { " " (alert.finding.object) ": " (alert.finding.text) },
                 None => " No open alerts.",
@@ -79,7 +79,7 @@ fn verdict_line(view: &View) -> Markup {
 }
 
 /// Renders an error page, which needs no login.
-pub(crate) fn failure(status: StatusCode, title: &str, why: &str) -> Response {
+pub(crate) fn error_page(status: StatusCode, title: &str, why: &str) -> Response {
     let body = html! {
         main.alone { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } }
     };

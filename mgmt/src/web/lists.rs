@@ -11,8 +11,9 @@ use pflex_proto::pb::{
 use super::{
     App,
     rows::{
-        names_of_clients, of_alert, of_client, of_device, of_event, of_group, of_job, of_key, of_limit, of_mappings,
-        of_member, of_pool, of_refused, of_server, of_token, of_user, of_volume, servers_of_devices,
+        alert_row, client_row, device_row, event_row, job_row, key_row, limit_row, mapping_rows, member_row,
+        names_of_clients, pg_row, pool_row, refused_token_row, server_row, servers_of_devices, token_row, user_row,
+        volume_row,
     },
     schedules,
     table::{Column, Table},
@@ -20,9 +21,9 @@ use super::{
 use crate::{cluster::ask, login::Viewer};
 
 /// Row limits for unbounded lists.
-const MOST_EVENTS: u32 = 4_096;
-const MOST_ALERTS: u32 = 5_000;
-const MOST_TOKENS: u32 = 1_000;
+const MAX_EVENTS: u32 = 4_096;
+const MAX_ALERTS: u32 = 5_000;
+const MAX_TOKENS: u32 = 1_000;
 
 /// Identifies a list by the kind of its objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +39,7 @@ pub(crate) enum List {
     Events,
     Users,
     Keys,
-    Groups,
+    PlacementGroups,
     Mappings,
     Limits,
     Tokens,
@@ -59,7 +60,7 @@ impl List {
         Self::Events,
         Self::Users,
         Self::Keys,
-        Self::Groups,
+        Self::PlacementGroups,
         Self::Mappings,
         Self::Limits,
         Self::Tokens,
@@ -80,7 +81,7 @@ impl List {
             Self::Events => "/events",
             Self::Users => "/users",
             Self::Keys => "/keys",
-            Self::Groups => "/groups",
+            Self::PlacementGroups => "/groups",
             Self::Mappings => "/mappings",
             Self::Limits => "/limits",
             Self::Tokens => "/tokens",
@@ -102,7 +103,7 @@ impl List {
             Self::Events => "Events",
             Self::Users => "Users",
             Self::Keys => "Keys",
-            Self::Groups => "Placement groups",
+            Self::PlacementGroups => "Placement groups",
             Self::Mappings => "Mappings",
             Self::Limits => "Limits",
             Self::Tokens => "Tokens",
@@ -126,7 +127,7 @@ impl List {
             | Self::Events
             | Self::Users
             | Self::Keys
-            | Self::Groups
+            | Self::PlacementGroups
             | Self::Mappings
             | Self::Limits
             | Self::Tokens
@@ -139,7 +140,7 @@ impl List {
         !matches!(
             self,
             Self::Keys
-                | Self::Groups
+                | Self::PlacementGroups
                 | Self::Mappings
                 | Self::Limits
                 | Self::Tokens
@@ -149,10 +150,10 @@ impl List {
     }
 
     /// Returns the related lists that this one links to.
-    pub(crate) const fn beside(self) -> &'static [Self] {
+    pub(crate) const fn related(self) -> &'static [Self] {
         match self {
-            Self::Pools => &[Self::Groups, Self::Rebuilds],
-            Self::Groups | Self::Rebuilds => &[Self::Pools],
+            Self::Pools => &[Self::PlacementGroups, Self::Rebuilds],
+            Self::PlacementGroups | Self::Rebuilds => &[Self::Pools],
             Self::Members => &[Self::Tokens, Self::Limits],
             Self::Tokens => &[Self::RefusedTokens, Self::Members],
             Self::RefusedTokens => &[Self::Tokens],
@@ -180,7 +181,7 @@ impl List {
             | Self::Rebuilds
             | Self::Alerts
             | Self::Events
-            | Self::Groups
+            | Self::PlacementGroups
             | Self::Mappings
             | Self::Limits
             | Self::Tokens
@@ -278,7 +279,7 @@ impl List {
                 ("valid_for", "Valid for"),
                 ("created_at", "Created"),
             ],
-            Self::Groups => &[
+            Self::PlacementGroups => &[
                 ("id", "PG"),
                 ("state", "State"),
                 ("pool", "Pool"),
@@ -333,7 +334,7 @@ impl List {
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
         let view = app.monitor.view();
-        let known = view.reading.clone().unwrap_or_default();
+        let reading = view.reading.clone().unwrap_or_default();
         let mut warning = None;
         let rows = match self {
             Self::Volumes => {
@@ -343,80 +344,80 @@ impl List {
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
                 warning = pflex_common::guards::without_data(&empty.collect::<Vec<_>>());
-                let clients = names_of_clients(&known);
-                volumes.iter().map(|volume| of_volume(volume, &clients, &known)).collect()
+                let clients = names_of_clients(&reading);
+                volumes.iter().map(|volume| volume_row(volume, &clients, &reading)).collect()
             }
             Self::Mappings => {
                 let volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
-                let clients = names_of_clients(&known);
-                volumes.iter().flat_map(|volume| of_mappings(volume, &clients)).collect()
+                let clients = names_of_clients(&reading);
+                volumes.iter().flat_map(|volume| mapping_rows(volume, &clients)).collect()
             }
             Self::Pools => {
                 let pools = ask!(caller, AdminClient.list_pools(list))?.pools;
-                pools.iter().filter_map(of_pool).collect()
+                pools.iter().filter_map(pool_row).collect()
             }
             Self::Servers => {
                 let servers = ask!(caller, AdminClient.list_sds(list))?.sds;
-                servers.iter().filter_map(of_server).collect()
+                servers.iter().filter_map(server_row).collect()
             }
             Self::Devices => {
                 let servers = ask!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
                 let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
                 let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
-                wanted.map(|(row, device)| of_device(row, device, &known)).collect()
+                wanted.map(|(row, device)| device_row(row, device, &reading)).collect()
             }
             Self::Clients => {
                 let clients = ask!(caller, AdminClient.list_sdcs(list))?.sdcs;
-                clients.iter().filter_map(of_client).collect()
+                clients.iter().filter_map(client_row).collect()
             }
             Self::Members => {
                 let status = ask!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
-                status.members.iter().map(of_member).collect()
+                status.members.iter().map(member_row).collect()
             }
             Self::Rebuilds => {
                 let jobs = ask!(caller, WorkClient.list_rebuilds(ListRebuildsRequest::default()))?.rebuilds;
-                jobs.iter().rev().map(of_job).collect()
+                jobs.iter().rev().map(job_row).collect()
             }
-            Self::Alerts => match app.store.alerts(MOST_ALERTS).await {
-                Ok(alerts) => alerts.iter().map(of_alert).collect(),
+            Self::Alerts => match app.store.alerts(MAX_ALERTS).await {
+                Ok(alerts) => alerts.iter().map(alert_row).collect(),
                 Err(error) => {
                     tracing::error!("cannot read alerts: {error}: {:?}", std::error::Error::source(&error));
-                    view.alerts.iter().map(of_alert).collect()
+                    view.alerts.iter().map(alert_row).collect()
                 }
             },
             Self::Events => {
-                let request = ListEventsRequest { limit: MOST_EVENTS, ..Default::default() };
+                let request = ListEventsRequest { limit: MAX_EVENTS, ..Default::default() };
                 let events = ask!(caller, InsightClient.events(request))?.events;
-                events.iter().rev().map(of_event).collect()
+                events.iter().rev().map(event_row).collect()
             }
             Self::Users => {
                 let users = ask!(caller, UsersClient.list_users(ListUsersRequest::default()))?.users;
-                users.iter().map(of_user).collect()
+                users.iter().map(user_row).collect()
             }
             Self::Keys => {
                 let keys = ask!(caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
-                keys.iter().map(of_key).collect()
+                keys.iter().map(key_row).collect()
             }
-            Self::Groups => {
+            Self::PlacementGroups => {
                 let groups = ask!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
-                let servers = servers_of_devices(&known);
-                groups.iter().map(|group| of_group(group, &servers, &known)).collect()
+                let servers = servers_of_devices(&reading);
+                groups.iter().map(|group| pg_row(group, &servers, &reading)).collect()
             }
             Self::Schedules => {
                 ask!(caller, SnapshotsClient.list_schedules(list))?.schedules.into_iter().map(schedules::row).collect()
             }
             Self::Limits => {
                 let limits = ask!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
-                limits.iter().map(of_limit).collect()
+                limits.iter().map(limit_row).collect()
             }
             Self::Tokens => {
-                let request = ListTokensRequest { limit: MOST_TOKENS, ..Default::default() };
+                let request = ListTokensRequest { limit: MAX_TOKENS, ..Default::default() };
                 let reply = ask!(caller, TokensClient.list(request))?;
-                reply.tokens.iter().map(|token| of_token(token, reply.log_time_ms, &known)).collect()
+                reply.tokens.iter().map(|token| token_row(token, reply.log_time_ms, &reading)).collect()
             }
             Self::RefusedTokens => {
                 let reply = ask!(caller, RefusedTokensClient.list(ListBadTokensRequest::default()))?;
-                reply.rows.iter().map(|row| of_refused(row, reply.log_time_ms, &known)).collect()
+                reply.rows.iter().map(|row| refused_token_row(row, reply.log_time_ms, &reading)).collect()
             }
         };
         Ok(Table { columns: self.columns(), rows, warning })

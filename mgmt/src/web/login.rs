@@ -11,13 +11,13 @@ use axum::{
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::{App, guard::Browser, layout::shell};
-use crate::login::{Credentials, LoginError, Viewer, is_of_this_site};
+use super::{App, guard::RemoteClient, layout::shell};
+use crate::login::{Credentials, LoginError, Viewer, is_same_origin};
 
 /// Login parameters, from a link or the form.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct LoginParams {
     code: String,
     user: String,
     password: String,
@@ -25,35 +25,35 @@ pub(super) struct Asked {
 }
 
 /// Shows the login form. A link with a code logs in at once, unless the request is cross-site (login CSRF).
-pub(super) async fn ask(
+pub(super) async fn login_page(
     State(app): State<Arc<App>>,
-    browser: Browser,
+    browser: RemoteClient,
     headers: HeaderMap,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<LoginParams>,
 ) -> Response {
-    if !asked.code.is_empty() && is_of_this_site(&headers) {
-        return enter(&app, browser, asked).await;
+    if !asked.code.is_empty() && is_same_origin(&headers) {
+        return start_session(&app, browser, asked).await;
     }
     Html(form(&asked, None).into_string()).into_response()
 }
 
 pub(super) async fn login(
     State(app): State<Arc<App>>,
-    browser: Browser,
+    browser: RemoteClient,
     headers: HeaderMap,
-    Form(asked): Form<Asked>,
+    Form(asked): Form<LoginParams>,
 ) -> Response {
-    if !is_of_this_site(&headers) {
-        return super::layout::failure(
+    if !is_same_origin(&headers) {
+        return super::layout::error_page(
             StatusCode::FORBIDDEN,
             "Cross-site request refused",
             "This login came from another site. Open the console directly.",
         );
     }
-    enter(&app, browser, asked).await
+    start_session(&app, browser, asked).await
 }
 
-async fn enter(app: &App, browser: Browser, asked: Asked) -> Response {
+async fn start_session(app: &App, browser: RemoteClient, asked: LoginParams) -> Response {
     let with = if asked.code.is_empty() {
         Credentials::Password { user: asked.user.trim().to_owned(), password: asked.password.clone() }
     } else {
@@ -75,7 +75,7 @@ async fn enter(app: &App, browser: Browser, asked: Asked) -> Response {
                     StatusCode::SERVICE_UNAVAILABLE
                 }
             };
-            (status, Html(form(&Asked { code: String::new(), ..asked }, Some(&error.to_string())).into_string()))
+            (status, Html(form(&LoginParams { code: String::new(), ..asked }, Some(&error.to_string())).into_string()))
                 .into_response()
         }
     }
@@ -83,12 +83,12 @@ async fn enter(app: &App, browser: Browser, asked: Asked) -> Response {
 
 pub(super) async fn logout(
     State(app): State<Arc<App>>,
-    browser: Browser,
+    browser: RemoteClient,
     viewer: Viewer,
-    Form(proof): Form<Proof>,
+    Form(proof): Form<CsrfForm>,
 ) -> Response {
-    if !viewer.asked_for_it(&proof.csrf) {
-        return super::layout::failure(
+    if !viewer.is_csrf_valid(&proof.csrf) {
+        return super::layout::error_page(
             StatusCode::FORBIDDEN,
             "Cross-site request refused",
             "This logout came from another site.",
@@ -103,13 +103,13 @@ pub(super) async fn logout(
 }
 
 #[derive(Deserialize)]
-pub(super) struct Proof {
+pub(super) struct CsrfForm {
     #[serde(default)]
     csrf: String,
 }
 
 /// Sets the cookie with `HttpOnly`, `SameSite=Strict` and, under TLS, `Secure`.
-fn with_cookie(mut response: Response, browser: Browser, cookie: &str) -> Response {
+fn with_cookie(mut response: Response, browser: RemoteClient, cookie: &str) -> Response {
     let secure = if browser.is_secure { "; Secure" } else { "" };
     if let Ok(value) = HeaderValue::from_str(&format!("{cookie}; Path=/; HttpOnly; SameSite=Strict{secure}")) {
         response.headers_mut().insert(header::SET_COOKIE, value);
@@ -117,7 +117,7 @@ fn with_cookie(mut response: Response, browser: Browser, cookie: &str) -> Respon
     response
 }
 
-fn form(asked: &Asked, why: Option<&str>) -> Markup {
+fn form(asked: &LoginParams, why: Option<&str>) -> Markup {
     let body = html! {
         main.alone {
             h1 { "pflex" }

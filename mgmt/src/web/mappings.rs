@@ -4,18 +4,23 @@ use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{Access, ListRequest, Mapping, admin_client::AdminClient};
 
-use super::{encoded, lists::List, rows::client_name};
+use super::{lists::List, percent_encode, rows::client_name};
 use crate::{
-    cluster::{Reading, ask},
+    cluster::{ClusterPoll, ask},
     login::Viewer,
     show,
 };
 
 /// Maximum mappings on an object's page; the volume list has them all.
-const MOST_ROWS: usize = 500;
+const MAX_ROWS: usize = 500;
 
 /// Renders the mappings of a volume or client; `None` for other kinds of object.
-pub(super) async fn of(list: List, name: &str, viewer: &Viewer, known: &Reading) -> Option<Result<Markup, MdmError>> {
+pub(super) async fn section(
+    list: List,
+    name: &str,
+    viewer: &Viewer,
+    known: &ClusterPoll,
+) -> Option<Result<Markup, MdmError>> {
     let (title, wanted) = match list {
         List::Volumes => ("Mapped to clients", name),
         List::Clients => ("Mapped volumes", ""),
@@ -40,17 +45,17 @@ pub(super) async fn of(list: List, name: &str, viewer: &Viewer, known: &Reading)
         @if rows.is_empty() { p.hint { "No mappings." } } @else {
             div.scroll tabindex="0" role="region" aria-label=(title) { table {
                 thead { tr { th scope="col" { "Name" } th scope="col" { "Access" } th scope="col" { "Limits" } } }
-                tbody { @for (name, mapping) in rows.iter().take(MOST_ROWS) {
+                tbody { @for (name, mapping) in rows.iter().take(MAX_ROWS) {
                     tr { td { (name) } td { (access(mapping)) } td { (limits(mapping)) } }
                 } }
             } }
         }
-        @if rows.len() > MOST_ROWS { p.hint { (rows.len() - MOST_ROWS) " more" } }
+        @if rows.len() > MAX_ROWS { p.hint { (rows.len() - MAX_ROWS) " more" } }
     }))
 }
 
 pub(super) fn link(list: List, name: &str) -> Markup {
-    html! { a href={ (list.path()) "/" (encoded(name)) } { (name) } }
+    html! { a href={ (list.path()) "/" (percent_encode(name)) } { (name) } }
 }
 
 fn access(mapping: &Mapping) -> &'static str {
@@ -69,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_said_as_far_as_there_are_any() {
+    fn only_limits_that_are_set_are_shown() {
         let said = |iops_limit, bandwidth_limit| limits(&Mapping { iops_limit, bandwidth_limit, ..Default::default() });
         assert_eq!(
             [said(0, 0), said(500, 0), said(500, 1 << 20)],

@@ -45,13 +45,13 @@ use crate::{
     notify::Notifier,
     store::Store,
 };
-pub(crate) use guard::{Browser, Connections, Neighbour};
+pub(crate) use guard::{Connections, RemoteClient, TcpPeer};
 use lists::List;
-pub(crate) use live::MOST_FOLLOWERS;
+pub(crate) use live::MAX_STREAMS;
 pub(crate) use telemetry::health;
 
 /// Maximum size of a form or JSON body.
-const MOST_BODY_BYTES: usize = 64 << 10;
+const MAX_BODY_BYTES: usize = 64 << 10;
 
 /// State shared by all handlers.
 pub(crate) struct App {
@@ -69,29 +69,29 @@ pub(crate) struct App {
     /// The telemetry endpoints that every pflex process serves.
     pub(crate) telemetry: Pages,
     /// Limits the number of live-update streams.
-    pub(crate) followers: Arc<Semaphore>,
+    pub(crate) live_streams: Arc<Semaphore>,
 }
 
 /// Builds the router for all pages and APIs.
 pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
-        .fallback(other)
-        .layer(middleware::from_fn(unknown::name_parameters))
-        .layer(DefaultBodyLimit::max(MOST_BODY_BYTES))
+        .fallback(fallback)
+        .layer(middleware::from_fn(unknown::warn_of_unknown_parameters))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::map_response(guard::harden))
         .with_state(app)
 }
 
 /// Handles unmatched paths: the PowerFlex gateway, or 404.
-async fn other(State(app): State<Arc<App>>, client: Browser, request: Request) -> Response {
+async fn fallback(State(app): State<Arc<App>>, client: RemoteClient, request: Request) -> Response {
     let path = request.uri().path();
     if gateway::is_gateway_path(path) {
         gateway::serve(app, client, request).await
     } else if path.starts_with("/api/") {
-        api::refused(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
+        api::error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
     } else {
-        layout::failure(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
+        layout::error_page(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
     }
 }
 
@@ -99,12 +99,12 @@ async fn other(State(app): State<Arc<App>>, client: Browser, request: Request) -
 #[derive(Default)]
 struct Routes {
     router: Router<Arc<App>>,
-    addresses: Vec<String>,
+    paths: Vec<String>,
 }
 
 impl Routes {
     fn route(mut self, address: &str, to: MethodRouter<Arc<App>>) -> Self {
-        self.addresses.push(address.to_owned());
+        self.paths.push(address.to_owned());
         Self { router: self.router.route(address, to), ..self }
     }
 }
@@ -113,12 +113,12 @@ fn routes() -> Routes {
     let mut routes = Routes::default()
         .route("/", get(overview::overview))
         .route("/why", get(why::page))
-        .route("/login", get(login::ask).post(login::login))
+        .route("/login", get(login::login_page).post(login::login))
         .route("/logout", post(login::logout))
-        .route("/live", get(live::follow))
+        .route("/live", get(live::stream_updates))
         .route("/do/{list}/{verb}", post(pages::perform))
         .route("/assets/{name}", get(assets::asset))
-        .route("/health", get(telemetry::well))
+        .route("/health", get(telemetry::serve_health))
         .route("/metrics", get(telemetry::metrics))
         .route("/api/v1/status", get(api::status))
         .route("/api/v1/samples", get(api::samples))
@@ -145,7 +145,7 @@ fn routes() -> Routes {
 const ACTION: &str = "/api/v1/{list}/{verb}";
 
 /// Percent-encodes a URL component.
-pub(crate) fn encoded(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
         match byte {
@@ -161,9 +161,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_of_the_api_is_in_its_document() {
+    fn every_api_route_is_in_the_openapi_document() {
         let document = openapi::document();
-        let served = routes().addresses.into_iter().filter(|address| address.starts_with("/api/"));
+        let served = routes().paths.into_iter().filter(|address| address.starts_with("/api/"));
         // Actions share one route, and are documented from the action table.
         let served: Vec<_> = served.filter(|address| address != ACTION).collect();
         assert!(served.len() > List::ALL.len());
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_meaning_in_addresses_is_encoded() {
-        assert_eq!(super::encoded("a b/ü?&\"<"), "a%20b%2F%C3%BC%3F%26%22%3C");
+    fn reserved_url_characters_are_encoded() {
+        assert_eq!(super::percent_encode("a b/ü?&\"<"), "a%20b%2F%C3%BC%3F%26%22%3C");
     }
 }

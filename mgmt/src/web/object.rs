@@ -13,21 +13,21 @@ use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
 
 use super::{
     App,
-    action::{Place, Typed, forms},
+    action::{FormLocation, FormValues, forms},
     layout::{self, Page},
     lists::List,
     mappings,
     overview::event_list,
-    pages::failed,
+    pages::mdm_error_page,
     snapshots,
-    why::explained,
+    why::render_explanation,
 };
 use crate::{
     cluster::{ask, explain},
     login::Viewer,
 };
 
-const EVENTS: u32 = 30;
+const MAX_EVENTS: u32 = 30;
 
 pub(super) async fn object(
     list: List,
@@ -38,38 +38,38 @@ pub(super) async fn object(
 ) -> Response {
     let table = match list.table(&app, &viewer, &name).await {
         Ok(table) => table,
-        Err(error) => return failed(&error),
+        Err(error) => return mdm_error_page(&error),
     };
     let Some(row) = table.rows.first() else {
-        return layout::failure(StatusCode::NOT_FOUND, "Not found", &format!("{noun} “{name}” does not exist"));
+        return layout::error_page(StatusCode::NOT_FOUND, "Not found", &format!("{noun} “{name}” does not exist"));
     };
     let object = format!("{noun} {name}");
-    let events = ListEventsRequest { object: object.clone(), limit: EVENTS, ..Default::default() };
+    let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
     let events = ask!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
     let known = app.monitor.view().reading.clone().unwrap_or_default();
-    let mappings = mappings::of(list, &name, &viewer, &known).await;
-    let snapshots = if list == List::Volumes { Some(snapshots::of(&name, &viewer).await) } else { None };
+    let mappings = mappings::section(list, &name, &viewer, &known).await;
+    let snapshots = if list == List::Volumes { Some(snapshots::fetch(&name, &viewer).await) } else { None };
     let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
         h1 { (name) }
         section #facts data-live {
             dl { @for ((_, title), cell) in table.columns.iter().zip(row).skip(1) {
-                div { dt { (title) } dd { (cell.inside()) } }
+                div { dt { (title) } dd { (cell.content()) } }
             } }
         }
-        (forms(Place::Object(list), &name, &viewer, &known, &Typed::new(), &choices))
-        @if let Some(mappings) = mappings { section #mappings data-live { (or_why(mappings)) } }
-        @if let Some(found) = snapshots { section #snapshots data-live { (or_why(found.map(snapshots::table))) } }
+        (forms(FormLocation::Object(list), &name, &viewer, &known, &FormValues::new(), &choices))
+        @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
+        @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots::table))) } }
         h2 { "Health details" }
-        section #why data-live { (or_why(explained(&viewer, &object).await)) }
+        section #why data-live { (or_error(render_explanation(&viewer, &object).await)) }
         h2 { "Recent events" }
-        section #events data-live { (or_why(events)) }
+        section #events data-live { (or_error(events)) }
     };
-    layout::page(&app, &viewer, Page { title: &name, at: list.path(), body })
+    layout::page(&app, &viewer, Page { title: &name, menu_path: list.path(), body })
 }
 
 /// Renders a failed section as its error, so that the rest of the page still shows.
-fn or_why(part: Result<Markup, MdmError>) -> Markup {
+fn or_error(part: Result<Markup, MdmError>) -> Markup {
     part.unwrap_or_else(|error| html! { p.notice.bad { (explain(&error)) } })
 }

@@ -3,12 +3,12 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    action::{ACTIONS, Kind},
+    action::{ACTIONS, FieldKind},
     lists::List,
 };
 
 /// Addresses that are in no table: path, what it gives, and the names of its parameters.
-const OTHERS: [(&str, &str, &[&str]); 7] = [
+const OTHER_ROUTES: [(&str, &str, &[&str]); 7] = [
     ("/api/v1/status", "Cluster health and its reasons", &[]),
     ("/api/v1/samples", "The history of one metric", &["metric", "range_s"]),
     ("/api/v1/why", "An explanation of an object's state", &["object"]),
@@ -23,13 +23,13 @@ const LIST_PARAMETERS: &[&str] = &["q", "sort", "down", "format"];
 /// The query parameters of a GET; none if the path is not of the API.
 pub(super) fn parameters(path: &str) -> Option<&'static [&'static str]> {
     let list = path.strip_prefix("/api/v1")?;
-    let other = OTHERS.iter().find(|(other, ..)| *other == path).map(|(.., parameters)| *parameters);
+    let other = OTHER_ROUTES.iter().find(|(other, ..)| *other == path).map(|(.., parameters)| *parameters);
     other.or_else(|| List::ALL.iter().any(|known| known.path() == list).then_some(LIST_PARAMETERS))
 }
 
 pub(super) fn document() -> Value {
     let mut paths = Map::new();
-    for (path, what, parameters) in OTHERS {
+    for (path, what, parameters) in OTHER_ROUTES {
         paths.insert(path.to_owned(), json!({"get": get(what, parameters)}));
     }
     for list in List::ALL {
@@ -42,12 +42,12 @@ pub(super) fn document() -> Value {
         let required = action
             .fields
             .iter()
-            .filter(|field| !field.is_optional && !matches!(field.kind, Kind::Secret | Kind::Optional));
+            .filter(|field| !field.is_optional && !matches!(field.kind, FieldKind::Secret | FieldKind::Optional));
         let required: Vec<_> = required.map(|field| field.name).collect();
         let body = json!({"type": "object", "properties": properties, "required": required});
         let post = json!({
             "summary": action.title,
-            "description": action.what,
+            "description": action.description,
             "requestBody": {"required": true, "content": {"application/json": {"schema": body}}},
             "responses": {
                 "200": {"description": "Success. `done` describes the result; `warnings`, if present, lists risks and ignored fields."},
@@ -77,23 +77,23 @@ fn get(what: &str, parameters: &[&str]) -> Value {
     })
 }
 
-fn schema(kind: Kind, label: &str) -> Value {
+fn schema(kind: FieldKind, label: &str) -> Value {
     match kind {
-        Kind::Number => json!({"type": "integer", "description": label}),
-        Kind::Choice(choices) => {
+        FieldKind::Number => json!({"type": "integer", "description": label}),
+        FieldKind::Choice(choices) => {
             let values: Vec<_> = choices.iter().map(|(value, _)| value).collect();
             json!({"type": "string", "enum": values, "description": label})
         }
-        Kind::Object
-        | Kind::Again
-        | Kind::Text
-        | Kind::Optional
-        | Kind::Password
-        | Kind::Secret
-        | Kind::Size
-        | Kind::Pool
-        | Kind::Snapshot
-        | Kind::Client => {
+        FieldKind::Object
+        | FieldKind::ConfirmName
+        | FieldKind::Text
+        | FieldKind::Optional
+        | FieldKind::Password
+        | FieldKind::Secret
+        | FieldKind::Size
+        | FieldKind::Pool
+        | FieldKind::Snapshot
+        | FieldKind::Client => {
             json!({"type": "string", "description": label})
         }
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_an_action_cannot_do_without_is_required() {
+    fn only_mandatory_fields_are_required() {
         let document = document();
         let required = |path: &str| {
             let body = &document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"];

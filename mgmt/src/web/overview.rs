@@ -12,10 +12,10 @@ use pflex_proto::pb::{Event, UserRole};
 use serde::Deserialize;
 
 use super::{
-    App, encoded,
+    App,
     layout::{self, Page},
     lists::List,
-    places,
+    percent_encode, places,
     rows::server_state,
     table::{Tone, bar, time},
     trends::{charts, points},
@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{
     alert::{Alert, Rule},
-    cluster::{Reading, View},
+    cluster::{ClusterPoll, ClusterView},
     login::Viewer,
-    samples::{Metric, Point, full_in_s},
+    samples::{Metric, Point, seconds_until_full},
     show,
 };
 
@@ -33,7 +33,7 @@ use crate::{
 const RANGES: [(u64, &str); 5] =
     [(900, "15 min"), (3_600, "hour"), (86_400, "day"), (7 * 86_400, "week"), (30 * 86_400, "month")];
 /// Raft log lag from which a follower is shown as behind; less is normal replication delay.
-const LAG_TO_SAY: u64 = 100;
+const LAG_THRESHOLD: u64 = 100;
 /// Window of the capacity forecast.
 const TREND_S: u64 = 7 * 86_400;
 
@@ -53,17 +53,17 @@ pub(super) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
         @match &view.reading {
             None => p { "The cluster has not answered yet. This page updates as soon as it does." },
             Some(reading) => {
-                section #answer data-live { (answer(reading, &view)) }
+                section #answer data-live { (health_summary(reading, &view)) }
                 section #open-alerts data-live aria-label="Alerts" { (alert_cards(&view.alerts, &viewer)) }
-                section #figures data-live { (facts(reading, &view, &trend)) }
+                section #figures data-live { (summary_cards(reading, &view, &trend)) }
                 div.head { h2 { "Application IO" } nav.ranges aria-label="Chart time range" {
                     @for (seconds, word) in RANGES {
-                        a href={ "/?range=" (encoded(word)) } aria-current=[(seconds == range_s).then_some("true")] { (word) }
+                        a href={ "/?range=" (percent_encode(word)) } aria-current=[(seconds == range_s).then_some("true")] { (word) }
                     }
                 } }
                 section #charts .charts data-live { (charts) }
                 div.columns {
-                    section { h2 { "Topology" } div #map data-live { (places::drawn(reading, &view.measured.fill)) } }
+                    section { h2 { "Topology" } div #map data-live { (places::diagram(reading, &view.stats.device_usage)) } }
                     section { h2 { "Busiest volumes" } div #busiest data-live { (busiest(&view)) } }
                 }
                 h2 { "Recent events" }
@@ -71,12 +71,12 @@ pub(super) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
             }
         }
     };
-    layout::page(&app, &viewer, Page { title: "Overview", at: "/", body })
+    layout::page(&app, &viewer, Page { title: "Overview", menu_path: "/", body })
 }
 
 /// Renders the health summary, with the reasons that the alerts below it do not cover.
-fn answer(reading: &Reading, view: &View) -> Markup {
-    let (tone, said) = match (view.silent.is_some(), reading.health()) {
+fn health_summary(reading: &ClusterPoll, view: &ClusterView) -> Markup {
+    let (tone, said) = match (view.unresponsive.is_some(), reading.health()) {
         (true, _) => (Tone::Bad, "The cluster is not responding. This is its last known state."),
         (false, "ok") => (Tone::Good, "All data is safe."),
         (false, _) if reading.status.pgs_unavailable > 0 => (Tone::Bad, "Some data is unavailable."),
@@ -95,13 +95,13 @@ fn answer(reading: &Reading, view: &View) -> Markup {
         div class={ "answer " (tone.class()) } {
             p.said { (said) }
             ul { @for reason in reasons.take(8) {
-                li { (why::named(&reason.object)) ": " (reason.why) }
+                li { (why::object_link(&reason.object)) ": " (reason.why) }
             } }
         }
     }
 }
 
-fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
+fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> Markup {
     let status = &reading.status;
     let up = status.members.iter().filter(|member| member.state == "up").count();
     let lag = status.members.iter().map(|member| member.lag).max().unwrap_or(0);
@@ -112,7 +112,7 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
     let devices = || reading.servers.iter().flat_map(|row| &row.devices);
     let clients = reading.clients.iter().filter(|row| row.status == "ACTIVE").count();
     let full_at = status.writable_bytes.map_or(status.capacity_bytes, |left| status.used_bytes.saturating_add(left));
-    let full_in = full_in_s(trend, full_at as f64);
+    let full_in = seconds_until_full(trend, full_at as f64);
     html! {
         dl.facts {
             div {
@@ -120,7 +120,7 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
                 dd { (up) " of " (status.members.len()) " MDMs active" }
                 dd.hint {
                     @if status.leader > 0 { "MDM " (status.leader) " is the leader, term " (status.term) } @else { "no known leader" }
-                    @if lag > LAG_TO_SAY { ", the slowest follower is " (lag) " log entries behind" }
+                    @if lag > LAG_THRESHOLD { ", the slowest follower is " (lag) " log entries behind" }
                 }
             }
             div {
@@ -156,7 +156,7 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
                 dd { a href="/volumes" { (reading.volumes) } @if reading.volumes == 1 { " volume" } @else { " volumes" } }
             }
         }
-        @if view.measured.io.unanswered > 0 { p.hint { (view.measured.io.unanswered) " clients did not report IO statistics; the charts omit them." } }
+        @if view.stats.io.unanswered > 0 { p.hint { (view.stats.io.unanswered) " clients did not report IO statistics; the charts omit them." } }
     }
 }
 
@@ -164,16 +164,16 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
 pub(super) fn alert_cards(alerts: &[Alert], viewer: &Viewer) -> Markup {
     html! {
         @for alert in alerts.iter().take(50) {
-            article class={ "alert " (Tone::of(alert.finding.severity.word()).class()) } {
+            article class={ "alert " (Tone::from_state(alert.finding.severity.as_str()).class()) } {
                 div {
-                    span class={ "state " (Tone::of(alert.finding.severity.word()).class()) } { (alert.finding.severity.word()) }
-                    " " strong { (why::named(&alert.finding.object)) } ": " (alert.finding.text)
+                    span class={ "state " (Tone::from_state(alert.finding.severity.as_str()).class()) } { (alert.finding.severity.as_str()) }
+                    " " strong { (why::object_link(&alert.finding.object)) } ": " (alert.finding.text)
                     p.hint {
                         "since " (time(alert.raised_at_ms))
                         @if let Some((who, _)) = &alert.acknowledged { "; acknowledged by " (who) }
                     }
                 }
-                @if alert.acknowledged.is_none() && viewer.may(UserRole::Operator) {
+                @if alert.acknowledged.is_none() && viewer.has_role(UserRole::Operator) {
                     form method="post" action="/do/alerts/acknowledge" {
                         input type="hidden" name="csrf" value=(viewer.csrf());
                         input type="hidden" name="alert" value=(alert.id);
@@ -191,7 +191,7 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
         ol.events { @for event in events.iter().rev() {
             li {
                 (time(event.at_ms)) " "
-                @if event.severity != "info" { span class={ "state " (Tone::of(&event.severity).class()) } { (event.severity) } " " }
+                @if event.severity != "info" { span class={ "state " (Tone::from_state(&event.severity).class()) } { (event.severity) } " " }
                 strong { (event.object) } " " (event.what) " " span.hint { (event.who) }
             }
         } }
@@ -199,12 +199,12 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
     }
 }
 
-fn busiest(view: &View) -> Markup {
-    let busiest = &view.measured.io.busiest;
+fn busiest(view: &ClusterView) -> Markup {
+    let busiest = &view.stats.io.busiest;
     html! {
         ol.busiest { @for io in busiest {
             li {
-                a href={ "/volumes/" (encoded(&io.volume)) } { (io.volume) } " on " (io.sdc) ": "
+                a href={ "/volumes/" (percent_encode(&io.volume)) } { (io.volume) } " on " (io.sdc) ": "
                 (show::size(io.bytes_per_second as u64)) "/s, " (format!("{:.0}", io.reads_per_second + io.writes_per_second)) " requests/s"
             }
         } }

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::{
     App,
-    action::{ACTIONS, Action, Given, Place, Refusal, Typed, forms, risk, run, typed},
+    action::{ACTIONS, Action, ActionError, ActionParams, FormLocation, FormValues, form_values, forms, risk, run},
     layout::{self, Page},
     lists::List,
     overview::alert_cards,
@@ -37,26 +37,30 @@ pub(super) async fn list(
     Query(query): Query<table::Query>,
 ) -> Response {
     let table = match list.table(&app, &viewer, "").await {
-        Ok(table) => table.arranged(&query),
-        Err(error) => return failed(&error),
+        Ok(table) => table.filter_and_sort(&query),
+        Err(error) => return mdm_error_page(&error),
     };
     let view = app.monitor.view();
     let known = view.reading.clone().unwrap_or_default();
     // A webhook URL may contain a secret, so only administrators see it.
-    let told = if list == List::Alerts && viewer.may(UserRole::Admin) { Some(app.notifier.told().await) } else { None };
-    let typed = if told.is_some() { typed(&app.notifier).await } else { Typed::new() };
+    let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
+        Some(app.notifier.destinations().await)
+    } else {
+        None
+    };
+    let typed = if told.is_some() { form_values(&app.notifier).await } else { FormValues::new() };
     let body = html! {
         h1 { (list.title()) }
-        @if !list.beside().is_empty() {
-            p { @for other in list.beside() { a href=(other.path()) { (other.title()) } " " } }
+        @if !list.related().is_empty() {
+            p { @for other in list.related() { a href=(other.path()) { (other.title()) } " " } }
         }
         @if let Some(told) = &told { p.hint {
             @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
         } }
         @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
-        @if list == List::Members && viewer.may(UserRole::Admin) { (super::backup::offer()) }
-        (forms(Place::List(list), "", &viewer, &known, &typed, &[]))
+        @if list == List::Members && viewer.has_role(UserRole::Admin) { (super::backup::download_link()) }
+        (forms(FormLocation::List(list), "", &viewer, &known, &typed, &[]))
         @if list == List::Alerts {
             section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
             h2 { "History" }
@@ -69,7 +73,7 @@ pub(super) async fn list(
         }
         section #rows data-live { (table.markup(&query, &format!("/api/v1{}", list.path()))) }
     };
-    layout::page(&app, &viewer, Page { title: list.title(), at: list.path(), body })
+    layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
 }
 
 /// Renders the integrity check of the token audit log. It verifies the whole log, so automatic refreshes skip it.
@@ -97,43 +101,43 @@ pub(super) async fn perform(
 ) -> Response {
     let path = format!("{list}/{verb}");
     let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
-        return layout::failure(StatusCode::NOT_FOUND, "Unknown action", &path);
+        return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &path);
     };
-    let mut given = Given::from(pairs);
-    let (is_genuine, is_confirmed) = (viewer.asked_for_it(&given.take("csrf")), given.take(CONFIRMED) == "yes");
-    let back = match action.place {
-        Place::Object(list) if !path.ends_with("/delete") => {
-            format!("{}/{}", list.path(), super::encoded(given.raw(action.fields[0].name)))
+    let mut given = ActionParams::from(pairs);
+    let (is_genuine, is_confirmed) = (viewer.is_csrf_valid(&given.take("csrf")), given.take(CONFIRMED) == "yes");
+    let back = match action.location {
+        FormLocation::Object(list) if !path.ends_with("/delete") => {
+            format!("{}/{}", list.path(), super::percent_encode(given.raw(action.fields[0].name)))
         }
-        Place::Object(list) | Place::List(list) => list.path().to_owned(),
-        Place::Alert => List::Alerts.path().to_owned(),
+        FormLocation::Object(list) | FormLocation::List(list) => list.path().to_owned(),
+        FormLocation::Alert => List::Alerts.path().to_owned(),
     };
     if is_genuine
         && !is_confirmed
         && let Some(risk) = risk(action, &viewer, &given).await
     {
         let body = confirmation(action, &viewer, &given, &risk, &back);
-        return layout::page(&app, &viewer, Page { title: action.title, at: "", body });
+        return layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
     }
     let outcome = match is_genuine {
-        true => run(action, &app, &viewer, &given, &Given::default()).await,
-        false => Err(Refusal::Forged),
+        true => run(action, &app, &viewer, &given, &ActionParams::default()).await,
+        false => Err(ActionError::Csrf),
     };
     match outcome {
         Ok(said) => {
             if let Some(session) = &viewer.session {
-                session.say(said);
+                session.set_notice(said);
             }
             Redirect::to(&back).into_response()
         }
-        Err(Refusal::Cluster(error)) if is_logged_out(&error) => failed(&error),
+        Err(ActionError::Cluster(error)) if is_logged_out(&error) => mdm_error_page(&error),
         Err(refusal) => {
             let body = html! {
                 h1 { (action.title) }
                 p.notice.bad role="alert" { "The action failed: " (refusal.to_string()) }
                 p { a href=(back) { "Back" } }
             };
-            let mut response = layout::page(&app, &viewer, Page { title: action.title, at: "", body });
+            let mut response = layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
             *response.status_mut() = status_of(&refusal);
             response
         }
@@ -141,7 +145,7 @@ pub(super) async fn perform(
 }
 
 /// Names the risk of an action, with a button that submits its form again.
-fn confirmation(action: &Action, viewer: &Viewer, given: &Given, risk: &str, back: &str) -> Markup {
+fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &str, back: &str) -> Markup {
     html! {
         h1 { (action.title) }
         p.notice.bad role="alert" { "Nothing was changed yet: " (risk) "." }
@@ -156,13 +160,13 @@ fn confirmation(action: &Action, viewer: &Viewer, given: &Given, risk: &str, bac
 }
 
 /// The status that fits a refusal.
-pub(super) fn status_of(refusal: &Refusal) -> StatusCode {
+pub(super) fn status_of(refusal: &ActionError) -> StatusCode {
     match refusal {
-        Refusal::Value(_) => StatusCode::BAD_REQUEST,
-        Refusal::Role | Refusal::Forged => StatusCode::FORBIDDEN,
-        Refusal::Cluster(error) => status_of_error(error),
-        Refusal::NotYet(_) => StatusCode::CONFLICT,
-        Refusal::Failed(_) => StatusCode::BAD_GATEWAY,
+        ActionError::InvalidValue(_) => StatusCode::BAD_REQUEST,
+        ActionError::InsufficientRole | ActionError::Csrf => StatusCode::FORBIDDEN,
+        ActionError::Cluster(error) => status_of_error(error),
+        ActionError::Precondition(_) => StatusCode::CONFLICT,
+        ActionError::Failed(_) => StatusCode::BAD_GATEWAY,
     }
 }
 
@@ -180,7 +184,7 @@ pub(super) fn status_of_error(error: &MdmError) -> StatusCode {
 }
 
 /// Renders the error page for a failed MDM call, or redirects to the login.
-pub(super) fn failed(error: &MdmError) -> Response {
+pub(super) fn mdm_error_page(error: &MdmError) -> Response {
     if is_logged_out(error) {
         return Redirect::to("/login").into_response();
     }
@@ -189,5 +193,5 @@ pub(super) fn failed(error: &MdmError) -> Response {
         Some(Code::PermissionDenied) => "Permission denied",
         Some(_) | None => "The cluster request failed",
     };
-    layout::failure(status_of_error(error), title, &explain(error))
+    layout::error_page(status_of_error(error), title, &explain(error))
 }

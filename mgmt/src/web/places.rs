@@ -7,25 +7,25 @@ use maud::{Markup, html};
 use pflex_proto::pb::{Device, Sds, SdsRow};
 
 use super::{
-    encoded,
+    percent_encode,
     rows::{device_state, server_state},
     table::Tone,
 };
 use crate::{
-    cluster::{Fill, Reading},
+    cluster::{ClusterPoll, DeviceUsage},
     show,
 };
 
 /// Servers and devices that are drawn: half of a page of 300 KiB, whose charts of a day take another third.
-const MOST_DRAWN: usize = 600;
+const MAX_DRAWN: usize = 600;
 
 type Servers<'a> = Vec<(&'a SdsRow, &'a Sds)>;
 
 /// Renders the diagram. For a large cluster only unhealthy servers are drawn.
-pub(super) fn drawn(reading: &Reading, fill: &Fill) -> Markup {
-    let (domains, left_out) = chosen(reading);
-    let domain_name = |id| named(id, reading.domains.iter().map(|domain| (domain.id, &domain.name)));
-    let set_name = |id| named(id, reading.fault_sets.iter().map(|set| (set.id, &set.name)));
+pub(super) fn diagram(reading: &ClusterPoll, fill: &DeviceUsage) -> Markup {
+    let (domains, left_out) = servers_to_draw(reading);
+    let domain_name = |id| name_by_id(id, reading.domains.iter().map(|domain| (domain.id, &domain.name)));
+    let set_name = |id| name_by_id(id, reading.fault_sets.iter().map(|set| (set.id, &set.name)));
     html! {
         @if left_out > 0 { p.hint { a href="/servers" { (left_out) " servers" } " are not drawn here; healthy servers are omitted first." } }
         @for (domain, sets) in &domains {
@@ -43,15 +43,15 @@ pub(super) fn drawn(reading: &Reading, fill: &Fill) -> Markup {
 }
 
 /// Returns the servers to draw, by domain and fault set, and the number omitted.
-fn chosen(reading: &Reading) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usize) {
+fn servers_to_draw(reading: &ClusterPoll) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usize) {
     let boxes = |row: &SdsRow| 1 + row.devices.len();
-    let is_large = reading.servers.iter().map(boxes).sum::<usize>() > MOST_DRAWN;
+    let is_large = reading.servers.iter().map(boxes).sum::<usize>() > MAX_DRAWN;
     let is_well = |row: &SdsRow| {
         server_state(row) == "ACTIVE" && row.devices.iter().all(|device| device_state(device) == "in service")
     };
     let (mut domains, mut drawn, mut left_out) = (BTreeMap::<_, BTreeMap<_, Servers<'_>>>::new(), 0, 0);
     for (row, sds) in reading.servers.iter().filter_map(|row| Some((row, row.sds.as_ref()?))) {
-        if drawn + boxes(row) > MOST_DRAWN || (is_large && is_well(row)) {
+        if drawn + boxes(row) > MAX_DRAWN || (is_large && is_well(row)) {
             left_out += 1;
             continue;
         }
@@ -61,14 +61,14 @@ fn chosen(reading: &Reading) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usiz
     (domains, left_out)
 }
 
-fn named<'a>(id: u32, mut all: impl Iterator<Item = (u32, &'a String)>) -> String {
+fn name_by_id<'a>(id: u32, mut all: impl Iterator<Item = (u32, &'a String)>) -> String {
     all.find(|(known, _)| *known == id).map_or_else(|| format!("#{id}"), |(_, name)| name.clone())
 }
 
-fn server(row: &SdsRow, sds: &Sds, fill: &Fill) -> Markup {
+fn server(row: &SdsRow, sds: &Sds, fill: &DeviceUsage) -> Markup {
     html! {
-        div class={ "server " (Tone::of(server_state(row)).class()) } {
-            a href={ "/servers/" (encoded(&sds.name)) } { (sds.name) }
+        div class={ "server " (Tone::from_state(server_state(row)).class()) } {
+            a href={ "/servers/" (percent_encode(&sds.name)) } { (sds.name) }
             " " span.hint { (show::state(server_state(row))) }
             @for one in &row.devices { (device(one, fill.get(&one.id).copied())) }
         }
@@ -80,7 +80,7 @@ fn device(device: &Device, percent: Option<u64>) -> Markup {
     let state = show::state(device_state(device));
     let said = format!("device {}: {state}, {used}{}", device.id, show::size(device.capacity_bytes));
     html! {
-        a class={ "device " (Tone::of(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(said) aria-label=(said) {
+        a class={ "device " (Tone::from_state(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(said) aria-label=(said) {
             (device.id)
             // Hidden from screen readers: the link's name has the same value.
             @if let Some(percent) = percent { svg aria-hidden="true" { rect width={ (percent) "%" } {} } }
@@ -106,9 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn a_large_cluster_is_drawn_by_what_is_the_matter_and_the_page_stays_small() {
+    fn a_large_cluster_shows_only_unhealthy_servers() {
         let fill = (0..12_000).map(|id| (id, 62)).collect();
-        let page = |servers| drawn(&Reading { servers, ..Reading::default() }, &fill).into_string();
+        let page = |servers| diagram(&ClusterPoll { servers, ..ClusterPoll::default() }, &fill).into_string();
         let large = page((0..500).map(|n| server(n, 24, n != 300)).collect());
         assert!(large.contains("-000300") && !large.contains("-000301") && large.contains("499 servers"));
         let lost = page((0..500).map(|n| server(n, 24, false)).collect());
@@ -118,9 +118,9 @@ mod tests {
     }
 
     #[test]
-    fn how_full_a_device_is_stands_there_as_a_bar_and_in_words() {
-        let reading = Reading { servers: vec![server(0, 2, true)], ..Reading::default() };
-        let page = drawn(&reading, &[(1, 62)].into()).into_string();
+    fn device_usage_is_shown_as_a_bar_and_as_text() {
+        let reading = ClusterPoll { servers: vec![server(0, 2, true)], ..ClusterPoll::default() };
+        let page = diagram(&reading, &[(1, 62)].into()).into_string();
         assert!(page.contains("aria-label=\"device 1: in service, 62 % used of 0 B\""), "{page}");
         assert!(page.contains("aria-label=\"device 0: in service, 0 B\""), "its usage is unknown: {page}");
         assert_eq!(page.matches("<rect width=\"62%\">").count(), 1, "{page}");
@@ -134,18 +134,18 @@ mod tests {
         };
         let domain = |id, name: &str| Domain { id, name: name.into() };
         let rack = |id, name: &str| FaultSetRow { id, name: name.into(), ..Default::default() };
-        let mut reading = Reading {
+        let mut reading = ClusterPoll {
             servers: vec![placed(0, 1, 1), placed(1, 1, 2), placed(2, 2, 0)],
             domains: vec![domain(1, "north"), domain(2, "south")],
             fault_sets: vec![rack(1, "rack-a"), rack(2, "rack-b")],
-            ..Reading::default()
+            ..ClusterPoll::default()
         };
-        let page = drawn(&reading, &Fill::new()).into_string();
+        let page = diagram(&reading, &DeviceUsage::new()).into_string();
         for named in ["Domain north", "Domain south", "Fault set rack-a", "Fault set rack-b"] {
             assert!(page.contains(&format!(">{named}<")), "{named}: {page}");
         }
         reading.servers.truncate(1);
         reading.domains.truncate(1);
-        assert!(!drawn(&reading, &Fill::new()).into_string().contains("Domain"));
+        assert!(!diagram(&reading, &DeviceUsage::new()).into_string().contains("Domain"));
     }
 }

@@ -14,10 +14,10 @@ use super::{
     lists::List,
     table::{Cell, Tone},
 };
-use crate::{alert::Alert, cluster::Reading, show};
+use crate::{alert::Alert, cluster::ClusterPoll, show};
 
 fn state(word: &str) -> Cell {
-    Cell::State(word.to_owned(), Tone::of(word))
+    Cell::State(word.to_owned(), Tone::from_state(word))
 }
 
 fn bytes_if_known(bytes: Option<u64>) -> Cell {
@@ -26,7 +26,7 @@ fn bytes_if_known(bytes: Option<u64>) -> Cell {
 
 /// Returns a link to a named object's page.
 fn link(list: List, name: &str) -> Cell {
-    Cell::Link(name.to_owned(), format!("{}/{}", list.path(), super::encoded(name)))
+    Cell::Link(name.to_owned(), format!("{}/{}", list.path(), super::percent_encode(name)))
 }
 
 fn why(object: &str) -> Cell {
@@ -34,13 +34,13 @@ fn why(object: &str) -> Cell {
         .map_or_else(|| Cell::Text(object.to_owned()), |address| Cell::Link(object.to_owned(), address))
 }
 
-pub(super) fn client_name(id: u32, known: &Reading) -> String {
-    let clients = known.clients.iter().filter_map(|row| row.sdc.as_ref());
+pub(super) fn client_name(id: u32, reading: &ClusterPoll) -> String {
+    let clients = reading.clients.iter().filter_map(|row| row.sdc.as_ref());
     clients.filter(|sdc| sdc.id == id).map(|sdc| sdc.name.clone()).next().unwrap_or_else(|| format!("#{id}"))
 }
 
-fn pool_name(id: u32, known: &Reading) -> Cell {
-    let pools = known.pools.iter().filter_map(|row| row.pool.as_ref());
+fn pool_name(id: u32, reading: &ClusterPoll) -> Cell {
+    let pools = reading.pools.iter().filter_map(|row| row.pool.as_ref());
     let name = pools.filter(|pool| pool.id == id).map(|pool| pool.name.as_str()).next();
     name.map_or_else(
         || Cell::Text(if id == 0 { String::new() } else { format!("#{id}") }),
@@ -49,15 +49,15 @@ fn pool_name(id: u32, known: &Reading) -> Cell {
 }
 
 /// Maps client ids to names. Built once per list, because mappings are many.
-pub(super) fn names_of_clients(known: &Reading) -> HashMap<u32, &str> {
-    known.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
+pub(super) fn names_of_clients(reading: &ClusterPoll) -> HashMap<u32, &str> {
+    reading.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
 }
 
 fn client_of(mapping: &Mapping, clients: &HashMap<u32, &str>) -> String {
     clients.get(&mapping.sdc_id).map_or_else(|| format!("#{}", mapping.sdc_id), |name| (*name).to_owned())
 }
 
-pub(super) fn of_volume(volume: &Volume, clients: &HashMap<u32, &str>, known: &Reading) -> Vec<Cell> {
+pub(super) fn volume_row(volume: &Volume, clients: &HashMap<u32, &str>, reading: &ClusterPoll) -> Vec<Cell> {
     let mapped = volume.mappings.iter().map(|mapping| {
         let read_only = if mapping.access() == Access::ReadOnly { " (read-only)" } else { "" };
         client_of(mapping, clients) + read_only
@@ -65,7 +65,7 @@ pub(super) fn of_volume(volume: &Volume, clients: &HashMap<u32, &str>, known: &R
     vec![
         link(List::Volumes, &volume.name),
         Cell::Bytes(volume.size_bytes),
-        pool_name(volume.pool_id, known),
+        pool_name(volume.pool_id, reading),
         Cell::Names(mapped.collect()),
         Cell::Time(volume.created_at_ms),
         bytes_if_known(volume.allocated_bytes),
@@ -73,7 +73,7 @@ pub(super) fn of_volume(volume: &Volume, clients: &HashMap<u32, &str>, known: &R
     ]
 }
 
-pub(super) fn of_mappings<'a>(
+pub(super) fn mapping_rows<'a>(
     volume: &'a Volume,
     clients: &'a HashMap<u32, &str>,
 ) -> impl Iterator<Item = Vec<Cell>> + 'a {
@@ -88,7 +88,7 @@ pub(super) fn of_mappings<'a>(
     })
 }
 
-pub(super) fn of_pool(row: &PoolRow) -> Option<Vec<Cell>> {
+pub(super) fn pool_row(row: &PoolRow) -> Option<Vec<Cell>> {
     let pool = row.pool.as_ref()?;
     let word = match (row.pgs_unavailable, row.pgs_degraded) {
         (0, 0) if row.pgs_unassigned > 0 => "unassigned",
@@ -99,7 +99,7 @@ pub(super) fn of_pool(row: &PoolRow) -> Option<Vec<Cell>> {
     Some(vec![
         link(List::Pools, &pool.name),
         state(word),
-        Cell::Fill(row.used_bytes, row.capacity_bytes),
+        Cell::Usage(row.used_bytes, row.capacity_bytes),
         Cell::Bytes(row.provisioned_bytes),
         Cell::Number(pool.copies.into()),
         Cell::Number(pool.pg_count.into()),
@@ -121,7 +121,7 @@ pub(super) fn server_state(row: &SdsRow) -> &str {
     }
 }
 
-pub(super) fn of_server(row: &SdsRow) -> Option<Vec<Cell>> {
+pub(super) fn server_row(row: &SdsRow) -> Option<Vec<Cell>> {
     let sds = row.sds.as_ref()?;
     let address = sds.addresses.as_ref().map(|addresses| addresses.data.clone()).unwrap_or_default();
     Some(vec![
@@ -145,21 +145,21 @@ pub(super) fn device_state(device: &Device) -> &'static str {
     }
 }
 
-pub(super) fn of_device(row: &SdsRow, device: &Device, known: &Reading) -> Vec<Cell> {
+pub(super) fn device_row(row: &SdsRow, device: &Device, reading: &ClusterPoll) -> Vec<Cell> {
     let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
     let remark = if device.refused.is_empty() { &device.slow } else { &device.refused };
     vec![
         link(List::Devices, &device.id.to_string()),
         state(device_state(device)),
         link(List::Servers, server),
-        pool_name(device.pool_id, known),
+        pool_name(device.pool_id, reading),
         Cell::Bytes(device.capacity_bytes),
         Cell::Text(device.path.clone()),
         Cell::Text(remark.clone()),
     ]
 }
 
-pub(super) fn of_client(row: &SdcRow) -> Option<Vec<Cell>> {
+pub(super) fn client_row(row: &SdcRow) -> Option<Vec<Cell>> {
     let sdc = row.sdc.as_ref()?;
     let address = sdc.addresses.as_ref().map(|addresses| addresses.nbd.clone()).unwrap_or_default();
     Some(vec![
@@ -172,7 +172,7 @@ pub(super) fn of_client(row: &SdcRow) -> Option<Vec<Cell>> {
     ])
 }
 
-pub(super) fn of_job(job: &RebuildRow) -> Vec<Cell> {
+pub(super) fn job_row(job: &RebuildRow) -> Vec<Cell> {
     let waits = job.waits_for.join(", ");
     vec![
         link(List::Pools, &job.pool),
@@ -187,11 +187,11 @@ pub(super) fn of_job(job: &RebuildRow) -> Vec<Cell> {
     ]
 }
 
-pub(super) fn of_alert(alert: &Alert) -> Vec<Cell> {
+pub(super) fn alert_row(alert: &Alert) -> Vec<Cell> {
     vec![
         Cell::Number(alert.id),
         state(alert.state()),
-        state(alert.finding.severity.word()),
+        state(alert.finding.severity.as_str()),
         why(&alert.finding.object),
         Cell::Text(alert.finding.text.clone()),
         Cell::Text(alert.finding.rule.word().to_owned()),
@@ -201,7 +201,7 @@ pub(super) fn of_alert(alert: &Alert) -> Vec<Cell> {
     ]
 }
 
-pub(super) fn of_event(event: &Event) -> Vec<Cell> {
+pub(super) fn event_row(event: &Event) -> Vec<Cell> {
     vec![
         Cell::Time(event.at_ms),
         state(&event.severity),
@@ -212,7 +212,7 @@ pub(super) fn of_event(event: &Event) -> Vec<Cell> {
     ]
 }
 
-pub(super) fn of_member(member: &ClusterMember) -> Vec<Cell> {
+pub(super) fn member_row(member: &ClusterMember) -> Vec<Cell> {
     let address = member.addresses.as_ref().map(|addresses| addresses.api.clone()).unwrap_or_default();
     vec![
         Cell::Number(member.id),
@@ -224,19 +224,19 @@ pub(super) fn of_member(member: &ClusterMember) -> Vec<Cell> {
 }
 
 /// Returns the role's name as users write it.
-pub(super) const fn role_word(role: UserRole) -> &'static str {
+pub(super) const fn role_name(role: UserRole) -> &'static str {
     match Role::from_message(role) {
-        Some(role) => role.word(),
+        Some(role) => role.label(),
         None => "none",
     }
 }
 
-pub(super) fn of_user(user: &UserRow) -> Vec<Cell> {
+pub(super) fn user_row(user: &UserRow) -> Vec<Cell> {
     let (word, tone) = if user.disabled { ("disabled", Tone::Quiet) } else { ("active", Tone::Good) };
     vec![
         Cell::Text(user.name.clone()),
         Cell::State(word.to_owned(), tone),
-        Cell::Text(role_word(user.role()).to_owned()),
+        Cell::Text(role_name(user.role()).to_owned()),
         Cell::Time(user.last_login_at_ms),
         Cell::Number(user.sessions.into()),
         Cell::Number(user.keys.into()),
@@ -244,10 +244,10 @@ pub(super) fn of_user(user: &UserRow) -> Vec<Cell> {
     ]
 }
 
-pub(super) fn of_key(key: &KeyRow) -> Vec<Cell> {
+pub(super) fn key_row(key: &KeyRow) -> Vec<Cell> {
     vec![
         Cell::Text(key.name.clone()),
-        Cell::Text(role_word(key.role()).to_owned()),
+        Cell::Text(role_name(key.role()).to_owned()),
         Cell::Text(key.user.clone()),
         Cell::Duration(key.valid_ms),
         Cell::Time(key.created_at_ms),
@@ -255,12 +255,12 @@ pub(super) fn of_key(key: &KeyRow) -> Vec<Cell> {
 }
 
 /// Maps device ids to server names. Built once per list, because placement groups are many.
-pub(super) fn servers_of_devices(known: &Reading) -> HashMap<u32, &str> {
-    let servers = known.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
+pub(super) fn servers_of_devices(reading: &ClusterPoll) -> HashMap<u32, &str> {
+    let servers = reading.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
     servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, name))).collect()
 }
 
-pub(super) fn of_group(group: &Pg, servers: &HashMap<u32, &str>, known: &Reading) -> Vec<Cell> {
+pub(super) fn pg_row(group: &Pg, servers: &HashMap<u32, &str>, reading: &ClusterPoll) -> Vec<Cell> {
     let id = group.id.unwrap_or_default();
     let device = |device: u32| format!("{}/{device}", servers.get(&device).copied().unwrap_or_default());
     let devices = |ids: &mut dyn Iterator<Item = u32>| Cell::Text(ids.map(device).collect::<Vec<_>>().join(", "));
@@ -275,26 +275,26 @@ pub(super) fn of_group(group: &Pg, servers: &HashMap<u32, &str>, known: &Reading
     vec![
         Cell::Link(name, explained),
         state(word),
-        pool_name(id.pool_id, known),
+        pool_name(id.pool_id, reading),
         devices(&mut Some(group.primary_device_id).filter(|id| *id != 0).into_iter()),
         devices(&mut group.in_sync.iter().map(|member| member.device_id)),
         devices(&mut group.replica_device_ids.iter().copied()),
     ]
 }
 
-pub(super) fn of_limit(limit: &Limit) -> Vec<Cell> {
+pub(super) fn limit_row(limit: &Limit) -> Vec<Cell> {
     let amount = |value| if limit.name.starts_with("bytes") { Cell::Bytes(value) } else { Cell::Number(value) };
     let (used, most) = (amount(limit.used), amount(limit.limit));
     vec![Cell::Text(limit.name.clone()), used, most, Cell::Text(limit.object.clone())]
 }
 
 /// Builds a token's row. Expiry is in Raft log time, not wall-clock time, so the remaining lifetime is shown.
-pub(super) fn of_token(token: &TokenRow, now_log_ms: u64, known: &Reading) -> Vec<Cell> {
+pub(super) fn token_row(token: &TokenRow, now_log_ms: u64, reading: &ClusterPoll) -> Vec<Cell> {
     let used = token.r#use.unwrap_or_default();
     vec![
         Cell::Number(token.token_id),
         Cell::Text(token.state.clone()),
-        Cell::Text(client_name(token.sdc_id, known)),
+        Cell::Text(client_name(token.sdc_id, reading)),
         Cell::Number(token.volume_id),
         Cell::Duration(Some(token.expires_log_ms.saturating_sub(now_log_ms))),
         Cell::Number(used.reads),
@@ -304,10 +304,10 @@ pub(super) fn of_token(token: &TokenRow, now_log_ms: u64, known: &Reading) -> Ve
     ]
 }
 
-pub(super) fn of_refused(row: &BadTokensRow, now_log_ms: u64, known: &Reading) -> Vec<Cell> {
+pub(super) fn refused_token_row(row: &BadTokensRow, now_log_ms: u64, reading: &ClusterPoll) -> Vec<Cell> {
     let refused = row.refused.clone().unwrap_or_default();
     // The aggregate row of unattributed refusals has neither client nor address.
-    let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, known) };
+    let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, reading) };
     vec![
         Cell::Text(client),
         Cell::Text(refused.address),
@@ -327,13 +327,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_as_well_as_its_copies_and_one_that_moves_lacks_none() {
+    fn pg_state_follows_its_replicas_and_a_moving_pg_is_not_degraded() {
         let sds = |name: &str, id| SdsRow {
             sds: Some(Sds { name: name.into(), ..Default::default() }),
             devices: vec![Device { id, ..Default::default() }],
             ..Default::default()
         };
-        let known = Reading { servers: vec![sds("s1", 1), sds("s2", 2)], ..Reading::default() };
+        let reading = ClusterPoll { servers: vec![sds("s1", 1), sds("s2", 2)], ..ClusterPoll::default() };
         let row = |primary, in_sync: &[u32], replicas: &[u32], leaving| {
             let member = |device: &u32| Member { device_id: *device, ..Default::default() };
             let group = Pg {
@@ -344,7 +344,7 @@ mod tests {
                 leaving_device_id: leaving,
                 ..Default::default()
             };
-            of_group(&group, &servers_of_devices(&known), &known).iter().map(Cell::text).collect::<Vec<_>>()
+            pg_row(&group, &servers_of_devices(&reading), &reading).iter().map(Cell::text).collect::<Vec<_>>()
         };
         assert_eq!(row(1, &[1, 2], &[1, 2], 0), ["1.17", "ok", "#1", "s1/1", "s1/1, s2/2", "s1/1, s2/2"]);
         assert_eq!(row(1, &[1], &[1, 2], 0)[1], "degraded");

@@ -3,8 +3,8 @@
 use pflex_proto::pb::Schedule;
 
 use super::{
-    encoded,
     lists::List,
+    percent_encode,
     table::{Cell, Column, Tone},
 };
 use crate::show;
@@ -28,8 +28,8 @@ pub(super) fn row(schedule: Schedule) -> Vec<Cell> {
     let mut volumes: Vec<String> = schedule.volumes.into_values().collect();
     volumes.sort();
     vec![
-        Cell::Link(schedule.name.clone(), format!("{}/{}", List::Schedules.path(), encoded(&schedule.name))),
-        Cell::State(state.to_owned(), Tone::of(state)),
+        Cell::Link(schedule.name.clone(), format!("{}/{}", List::Schedules.path(), percent_encode(&schedule.name))),
+        Cell::State(state.to_owned(), Tone::from_state(state)),
         Cell::Number(schedule.every_minutes.into()),
         Cell::Text(calendar.at),
         Cell::Text(calendar.on),

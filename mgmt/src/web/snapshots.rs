@@ -8,7 +8,7 @@ use super::{lists::List, mappings::link};
 use crate::{cluster::ask, login::Viewer, show};
 
 /// Lists a volume's snapshots, newest first. They always fit into one reply.
-pub(super) async fn of(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, MdmError> {
+pub(super) async fn fetch(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, MdmError> {
     let request = SnapshotsRequest { volume: volume.to_owned(), ..Default::default() };
     Ok(ask!(viewer.caller, SnapshotsClient.list(request))?.snapshots.into_iter().rev().collect())
 }

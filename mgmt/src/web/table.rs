@@ -8,12 +8,12 @@ use pflex_common::csv::{self, LineEnding};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::encoded;
+use super::percent_encode;
 use crate::show;
 
 const ROWS_PER_PAGE: usize = 100;
 /// Maximum names shown in an HTML cell. A volume may be mapped to a thousand clients.
-const MOST_NAMES: usize = 5;
+const MAX_NAMES: usize = 5;
 
 /// A table cell. JSON and CSV get the raw value, HTML a formatted one.
 #[derive(Clone, PartialEq, Debug)]
@@ -30,7 +30,7 @@ pub(crate) enum Cell {
     /// A limit and its display text; 0 is unlimited.
     Limit(u64, String),
     /// Used and total bytes.
-    Fill(u64, u64),
+    Usage(u64, u64),
     /// Milliseconds since 1970; 0 is never.
     Time(u64),
     /// Milliseconds; none is unknown, or without an end.
@@ -59,7 +59,7 @@ impl Tone {
     }
 
     /// Classifies a state reported by the cluster.
-    pub(crate) fn of(word: &str) -> Self {
+    pub(crate) fn from_state(word: &str) -> Self {
         match word {
             "ok" | "up" | "alive" | "in use" | "ACTIVE" | "leader" | "follower" | "done" | "resolved"
             | "in service" => Self::Good,
@@ -83,7 +83,7 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    fn is_down(&self) -> bool {
+    fn is_descending(&self) -> bool {
         self.down == "1"
     }
 
@@ -91,8 +91,8 @@ impl Query {
         self.page.parse().unwrap_or(1).max(1)
     }
 
-    fn with(&self, sort: &str, down: bool, page: usize) -> String {
-        format!("?q={}&sort={}&down={}&page={page}", encoded(&self.q), encoded(sort), u8::from(down))
+    fn query_string(&self, sort: &str, down: bool, page: usize) -> String {
+        format!("?q={}&sort={}&down={}&page={page}", percent_encode(&self.q), percent_encode(sort), u8::from(down))
     }
 }
 
@@ -110,14 +110,14 @@ pub(crate) struct Table {
 
 impl Table {
     /// Filters and sorts the rows by `query`, without paging.
-    pub(crate) fn arranged(mut self, query: &Query) -> Self {
+    pub(crate) fn filter_and_sort(mut self, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         if !wanted.is_empty() {
             self.rows.retain(|row| row.iter().any(|cell| cell.contains(&wanted)));
         }
         if let Some(column) = self.columns.iter().position(|(key, _)| *key == query.sort) {
-            self.rows.sort_by(|a, b| a[column].order(&b[column]));
-            if query.is_down() {
+            self.rows.sort_by(|a, b| a[column].compare(&b[column]));
+            if query.is_descending() {
                 self.rows.reverse();
             }
         }
@@ -143,15 +143,17 @@ impl Table {
         let pages = self.rows.len().div_ceil(ROWS_PER_PAGE).max(1);
         let page = query.page().min(pages);
         let shown = self.rows.iter().skip((page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
-        let file = |format: &str| format!("{api}{}&format={format}", query.with(&query.sort, query.is_down(), 1));
+        let file = |format: &str| {
+            format!("{api}{}&format={format}", query.query_string(&query.sort, query.is_descending(), 1))
+        };
         html! {
             div.scroll tabindex="0" role="region" aria-label="Table" {
                 table {
                     thead { tr { @for (key, title) in self.columns {
                         @let sorted = *key == query.sort;
-                        @let order = if !sorted { "none" } else if query.is_down() { "descending" } else { "ascending" };
+                        @let order = if !sorted { "none" } else if query.is_descending() { "descending" } else { "ascending" };
                         th scope="col" aria-sort=(order) {
-                            a href=(query.with(key, sorted && !query.is_down(), 1)) { (title) }
+                            a href=(query.query_string(key, sorted && !query.is_descending(), 1)) { (title) }
                         }
                     } } }
                     tbody {
@@ -165,9 +167,9 @@ impl Table {
             p.table-foot {
                 span { (self.rows.len()) @if self.rows.len() == 1 { " row" } @else { " rows" } }
                 @if pages > 1 {
-                    @if page > 1 { a href=(query.with(&query.sort, query.is_down(), page - 1)) { "Previous" } }
+                    @if page > 1 { a href=(query.query_string(&query.sort, query.is_descending(), page - 1)) { "Previous" } }
                     span { "page " (page) " of " (pages) }
-                    @if page < pages { a href=(query.with(&query.sort, query.is_down(), page + 1)) { "Next" } }
+                    @if page < pages { a href=(query.query_string(&query.sort, query.is_descending(), page + 1)) { "Next" } }
                 }
                 a href=(file("csv")) download { "CSV" }
                 a href=(file("json")) { "JSON" }
@@ -188,7 +190,7 @@ impl Cell {
             Self::Text(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
             Self::Names(names) => names.join(", "),
             Self::Number(number) | Self::Bytes(number) | Self::Limit(number, _) => number.to_string(),
-            Self::Fill(part, _) => part.to_string(),
+            Self::Usage(part, _) => part.to_string(),
             Self::Time(0) => String::new(),
             Self::Time(ms) => show::time(*ms),
             Self::Duration(ms) => ms.map(|ms| ms.to_string()).unwrap_or_default(),
@@ -198,7 +200,7 @@ impl Cell {
     fn json(&self) -> Value {
         match self {
             Self::Text(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => json!(self.text()),
-            Self::Number(number) | Self::Bytes(number) | Self::Fill(number, _) | Self::Limit(number, _) => {
+            Self::Number(number) | Self::Bytes(number) | Self::Usage(number, _) | Self::Limit(number, _) => {
                 json!(number)
             }
             Self::Time(0) => Value::Null,
@@ -207,10 +209,10 @@ impl Cell {
         }
     }
 
-    fn order(&self, other: &Self) -> Ordering {
+    fn compare(&self, other: &Self) -> Ordering {
         let number = |cell: &Self| match cell {
             Self::Number(number) | Self::Bytes(number) | Self::Time(number) => Some(*number),
-            Self::Fill(part, whole) => Some(show::percent(*part, *whole)),
+            Self::Usage(part, whole) => Some(show::percent(*part, *whole)),
             Self::Duration(ms) => Some(ms.unwrap_or(u64::MAX)),
             Self::Limit(0, _) => Some(u64::MAX),
             Self::Limit(most, _) => Some(*most),
@@ -225,28 +227,28 @@ impl Cell {
     fn markup(&self) -> Markup {
         let class = match self {
             Self::Number(_) | Self::Bytes(_) | Self::Limit(..) => "number",
-            Self::Fill(..) => "fill",
+            Self::Usage(..) => "fill",
             Self::Text(_) | Self::Link(..) | Self::State(..) | Self::Names(_) | Self::Time(_) | Self::Duration(_) => "",
         };
-        html! { td class=(class) { (self.inside()) } }
+        html! { td class=(class) { (self.content()) } }
     }
 
     /// Renders the cell's content as HTML.
-    pub(crate) fn inside(&self) -> Markup {
+    pub(crate) fn content(&self) -> Markup {
         html! {
             @match self {
                 Self::Text(text) => (text),
                 Self::Link(text, href) => a href=(href) { (text) },
                 Self::State(word, tone) => span class={ "state " (tone.class()) } { (show::state(word)) },
                 Self::Names(names) => {
-                    (names[..names.len().min(MOST_NAMES)].join(", "))
-                    @if names.len() > MOST_NAMES { " and " (names.len() - MOST_NAMES) " more" }
+                    (names[..names.len().min(MAX_NAMES)].join(", "))
+                    @if names.len() > MAX_NAMES { " and " (names.len() - MAX_NAMES) " more" }
                 },
                 Self::Number(number) => (number),
                 Self::Limit(0, _) => "no limit",
                 Self::Limit(_, written) => (written),
                 Self::Bytes(bytes) => (show::size(*bytes)),
-                Self::Fill(part, whole) => { (bar(*part, *whole)) " " (show::size(*part)) " of " (show::size(*whole)) },
+                Self::Usage(part, whole) => { (bar(*part, *whole)) " " (show::size(*part)) " of " (show::size(*whole)) },
                 Self::Time(0) => "never",
                 Self::Time(ms) => (time(*ms)),
                 Self::Duration(None) => "–",
@@ -286,11 +288,11 @@ mod tests {
         let of =
             |key| pairs.iter().find(|(name, _)| *name == key).map(|(_, value)| (*value).to_owned()).unwrap_or_default();
         let query = Query { q: of("q"), sort: of("sort"), down: of("down"), ..Query::default() };
-        table().arranged(&query).rows.iter().map(|row| row[0].text()).collect()
+        table().filter_and_sort(&query).rows.iter().map(|row| row[0].text()).collect()
     }
 
     #[test]
-    fn the_address_filters_and_sorts() {
+    fn the_query_filters_and_sorts() {
         assert_eq!(names("sort=size"), ["<c>", "b", "=a"]);
         assert_eq!(names("sort=size&down=1"), ["=a", "b", "<c>"]);
         assert_eq!(names("q=A"), ["=a"]);
@@ -298,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_typed_stays_text_in_pages_and_files() {
+    fn user_input_is_escaped_in_html_and_csv() {
         let page = table().markup(&Query { q: "\"><script>".into(), ..Query::default() }, "/api").into_string();
         assert!(page.contains("&lt;c&gt;") && !page.contains("<c>") && !page.contains("<script>"), "{page}");
         assert_eq!(table().csv(), "name,size\r\nb,9\r\n'=a,10\r\n<c>,1\r\n");
@@ -309,17 +311,17 @@ mod tests {
     fn a_page_names_the_first_of_many_and_a_file_all() {
         let names = |count| Cell::Names((0..count).map(|n| format!("client-{n}")).collect());
         assert_eq!(
-            names(1_024).inside().into_string(),
+            names(1_024).content().into_string(),
             "client-0, client-1, client-2, client-3, client-4 and 1019 more"
         );
-        assert_eq!(names(5).inside().into_string(), "client-0, client-1, client-2, client-3, client-4");
+        assert_eq!(names(5).content().into_string(), "client-0, client-1, client-2, client-3, client-4");
         assert!(names(1_024).text().ends_with(", client-1023") && names(1_024).json() == names(1_024).text());
     }
 
     #[test]
     fn pages_show_the_label_of_a_state_and_exports_its_api_value() {
         let cell = Cell::State("lost".into(), Tone::Bad);
-        assert!(cell.inside().into_string().contains(">down<"));
+        assert!(cell.content().into_string().contains(">down<"));
         assert_eq!((cell.text(), cell.json()), ("lost".to_owned(), json!("lost")));
         assert!(cell.contains("down") && cell.contains("lost") && !cell.contains("active"));
     }
@@ -327,8 +329,8 @@ mod tests {
     #[test]
     fn no_limit_is_the_highest_one() {
         let limit = |most| Cell::Limit(most, show::size(most));
-        assert_eq!([limit(0), limit(1 << 20)].map(|cell| cell.inside().into_string()), ["no limit", "1 MiB"]);
-        assert_eq!((limit(0).order(&limit(9)), limit(0).json()), (Ordering::Greater, json!(0)));
+        assert_eq!([limit(0), limit(1 << 20)].map(|cell| cell.content().into_string()), ["no limit", "1 MiB"]);
+        assert_eq!((limit(0).compare(&limit(9)), limit(0).json()), (Ordering::Greater, json!(0)));
     }
 
     #[test]

@@ -8,15 +8,15 @@ use axum::{
     http::{HeaderMap, header},
     response::{IntoResponse as _, Response},
 };
-use pflex_common::telemetry::pages::{Answer, Health};
+use pflex_common::telemetry::pages::{Health, PageResponse};
 
 use super::App;
-use crate::{cluster::View, show};
+use crate::{cluster::ClusterView, show};
 
 /// Returns the console's own health. An unresponsive cluster is reported but does not fail the check: the console is
 /// needed most during an outage.
-pub(crate) fn health(view: &View, database: bool) -> Health {
-    let silent_ms = view.silent_ms(show::now_ms());
+pub(crate) fn health(view: &ClusterView, database: bool) -> Health {
+    let silent_ms = view.unresponsive_ms(show::now_ms());
     let cluster = match (silent_ms, &view.reading) {
         (Some(silent_ms), _) => format!("no MDM leader has answered for {}", show::duration(silent_ms)),
         (None, None) => "no MDM leader has answered yet".to_owned(),
@@ -26,36 +26,36 @@ pub(crate) fn health(view: &View, database: bool) -> Health {
     Health::default().check("cluster", true, cluster).check("database", database, said)
 }
 
-pub(super) async fn well(State(app): State<Arc<App>>) -> Response {
-    answer(app.telemetry.health())
+pub(super) async fn serve_health(State(app): State<Arc<App>>) -> Response {
+    to_response(app.telemetry.health())
 }
 
 pub(super) async fn metrics(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
     let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    answer(app.telemetry.metrics(accept).await)
+    to_response(app.telemetry.metrics(accept).await)
 }
 
-fn answer(Answer { status, content_type, body }: Answer) -> Response {
+fn to_response(PageResponse { status, content_type, body }: PageResponse) -> Response {
     (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Reading;
+    use crate::cluster::ClusterPoll;
 
     #[test]
-    fn a_console_is_well_when_its_file_works_whatever_the_cluster_does() {
-        let view = |reading: Option<Reading>, silent_for_ms: Option<u64>| View {
+    fn console_health_depends_only_on_its_database() {
+        let view = |reading: Option<ClusterPoll>, silent_for_ms: Option<u64>| ClusterView {
             reading: reading.map(Arc::new),
-            silent: silent_for_ms.map(|ms| (show::now_ms() - ms, "why".to_owned())),
-            ..View::default()
+            unresponsive: silent_for_ms.map(|ms| (show::now_ms() - ms, "why".to_owned())),
+            ..ClusterView::default()
         };
-        let answers = || Some(Reading::default());
-        assert!(health(&view(answers(), None), true).is_well());
-        assert!(health(&view(answers(), Some(3_000)), true).is_well(), "an election");
-        assert!(health(&view(answers(), Some(30_000)), true).is_well());
-        assert!(health(&view(None, None), true).is_well());
-        assert!(!health(&view(answers(), None), false).is_well());
+        let answers = || Some(ClusterPoll::default());
+        assert!(health(&view(answers(), None), true).is_healthy());
+        assert!(health(&view(answers(), Some(3_000)), true).is_healthy(), "an election");
+        assert!(health(&view(answers(), Some(30_000)), true).is_healthy());
+        assert!(health(&view(None, None), true).is_healthy());
+        assert!(!health(&view(answers(), None), false).is_healthy());
     }
 }

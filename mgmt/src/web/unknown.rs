@@ -25,7 +25,7 @@ const ENCRYPTION: &str = "an encrypted volume needs the clients' key, so use `pf
 pub(crate) fn refusal(name: &str, value: &Value) -> Option<String> {
     let letters = name.to_lowercase().replace(['_', '-'], "");
     let (_, remedy) = NEVER_IGNORED.iter().find(|(part, _)| letters.contains(part))?;
-    is_set(value).then(|| format!("unknown field {}; nothing was changed; {remedy}", listed([name])))
+    is_set(value).then(|| format!("unknown field {}; nothing was changed; {remedy}", format_names([name])))
 }
 
 /// Whether a value asks for anything.
@@ -40,12 +40,12 @@ pub(crate) fn is_set(value: &Value) -> bool {
 }
 
 /// The warning for ignored fields, if there are any.
-pub(crate) fn ignored(names: &[&str]) -> Option<String> {
-    (!names.is_empty()).then(|| format!("unknown fields were ignored: {}", listed(names.iter().copied())))
+pub(crate) fn ignored_warning(names: &[&str]) -> Option<String> {
+    (!names.is_empty()).then(|| format!("unknown fields were ignored: {}", format_names(names.iter().copied())))
 }
 
 /// Names from a request, for a message.
-pub(crate) fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn format_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let shown = |name: &str| name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_debug).collect::<String>();
     let mut names = names.into_iter();
     let first: Vec<_> = names.by_ref().take(MAX_NAMES).map(|name| format!("`{}`", shown(name))).collect();
@@ -64,11 +64,13 @@ pub(crate) fn warn(response: &mut Response, warning: &str) {
 }
 
 /// Middleware that names the unknown query parameters of a GET of the HTTP API.
-pub(super) async fn name_parameters(request: Request, next: Next) -> Response {
+pub(super) async fn warn_of_unknown_parameters(request: Request, next: Next) -> Response {
     let known = super::openapi::parameters(request.uri().path()).filter(|_| request.method() == Method::GET);
     let warning = known.and_then(|known| {
-        let Query(given) = Query::<Vec<(String, String)>>::try_from_uri(request.uri()).ok()?;
-        ignored(&given.iter().map(|(name, _)| name.as_str()).filter(|name| !known.contains(name)).collect::<Vec<_>>())
+        let Query(params) = Query::<Vec<(String, String)>>::try_from_uri(request.uri()).ok()?;
+        ignored_warning(
+            &params.iter().map(|(name, _)| name.as_str()).filter(|name| !known.contains(name)).collect::<Vec<_>>(),
+        )
     });
     let mut response = next.run(request).await;
     if let Some(warning) = warning {
@@ -96,7 +98,7 @@ mod tests {
     #[test]
     fn a_warning_is_bounded_and_a_valid_header() {
         let name = "\"ü\r\n".repeat(1_000);
-        let warning = ignored(&[name.as_str(); 100]).unwrap();
+        let warning = ignored_warning(&[name.as_str(); 100]).unwrap();
         assert!(warning.len() < 4_096 && warning.ends_with("and 84 more"), "{warning}");
         let mut response = Response::default();
         warn(&mut response, &warning);

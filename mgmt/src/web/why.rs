@@ -12,8 +12,9 @@ use pflex_proto::pb::{Cause, WhyRequest, insight_client::InsightClient};
 use serde::Deserialize;
 
 use super::{
-    App, encoded,
+    App,
     layout::{self, Page},
+    percent_encode,
     table::{self, Tone},
 };
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// Maximum causes shown: a cluster that has lost a data centre has one for each server.
-const MOST_CAUSES: usize = 500;
+const MAX_CAUSES: usize = 500;
 /// The object kinds that the cluster can explain.
 const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set", "device", "pg", "mdm", "mgmt"];
 
@@ -39,11 +40,11 @@ pub(super) fn address(object: &str) -> Option<String> {
         _ if KINDS.contains(&kind) && !name.is_empty() => object,
         _ => return None,
     };
-    Some(format!("/why?object={}", encoded(asked)))
+    Some(format!("/why?object={}", percent_encode(asked)))
 }
 
 /// Renders an object's name, linked to its explanation.
-pub(super) fn named(object: &str) -> Markup {
+pub(super) fn object_link(object: &str) -> Markup {
     html! { @match address(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
 }
 
@@ -56,7 +57,7 @@ pub(super) struct Object {
 /// Serves the "Why" page.
 pub(super) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<Object>) -> Response {
     let object = if asked.object.trim().is_empty() { "cluster" } else { asked.object.trim() };
-    let answer = explained(&viewer, object).await;
+    let answer = render_explanation(&viewer, object).await;
     let body = html! {
         h1 { "Why" }
         form.filter method="get" role="search" {
@@ -66,11 +67,11 @@ pub(super) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
         p.hint { "A name, or a kind and a name: " code { "volume db" } ", " code { "sds sds1" } ", " code { "device 3" } ", " code { "pg 1.17" } ", " code { "cluster" } "." }
         section #why data-live { @match answer { Ok(markup) => (markup), Err(error) => p.notice.bad { (explain(&error)) } } }
     };
-    layout::page(&app, &viewer, Page { title: "Why", at: "/why", body })
+    layout::page(&app, &viewer, Page { title: "Why", menu_path: "/why", body })
 }
 
 /// Fetches and renders the cluster's explanation of an object.
-pub(super) async fn explained(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
+pub(super) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
     let request = WhyRequest { stale: false, object: object.to_owned() };
     let explanations = ask!(viewer.caller, InsightClient.why(request))?.explanations;
     let since = |cause: &Cause| {
@@ -80,9 +81,9 @@ pub(super) async fn explained(viewer: &Viewer, object: &str) -> Result<Markup, M
     };
     Ok(html! {
         @for explanation in &explanations {
-            p { strong { (explanation.object) } " is " span class={ "state " (Tone::of(&explanation.state).class()) } { (show::state(&explanation.state)) } }
-            ul { @for cause in explanation.causes.iter().take(MOST_CAUSES) { li { (cause.what) (since(cause)) } } }
-            @if explanation.causes.len() > MOST_CAUSES { p.hint { (explanation.causes.len() - MOST_CAUSES) " more causes" } }
+            p { strong { (explanation.object) } " is " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (show::state(&explanation.state)) } }
+            ul { @for cause in explanation.causes.iter().take(MAX_CAUSES) { li { (cause.what) (since(cause)) } } }
+            @if explanation.causes.len() > MAX_CAUSES { p.hint { (explanation.causes.len() - MAX_CAUSES) " more causes" } }
         }
     })
 }
@@ -92,13 +93,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_cluster_explains_leads_there() {
+    fn only_explainable_objects_are_linked() {
         assert_eq!(address("device 3 of sds sds1").unwrap(), "/why?object=device%203");
         assert_eq!(address("volume a b&c").unwrap(), "/why?object=volume%20a%20b%26c");
         assert_eq!(address("cluster").unwrap(), "/why?object=cluster");
         for without in ["user alice", "mdm 1", "mdm", "token audit", "", "console mgmt1"] {
             assert_eq!(address(without), None, "{without}");
         }
-        assert_eq!(named("<b>").into_string(), "&lt;b&gt;");
+        assert_eq!(object_link("<b>").into_string(), "&lt;b&gt;");
     }
 }

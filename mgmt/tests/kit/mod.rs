@@ -42,13 +42,13 @@ pub struct FakeUsers {
     access_ms: u64,
     is_slow: bool,
     is_empty: bool,
-    is_silent: Arc<AtomicBool>,
-    /// Number of logins attempted as [`WAITS`].
+    is_unresponsive: Arc<AtomicBool>,
+    /// Number of logins attempted as [`HANGING_USER`].
     waiting: Arc<AtomicUsize>,
 }
 
 /// A user whose login never completes.
-pub const WAITS: &str = "waits";
+pub const HANGING_USER: &str = "waits";
 
 impl FakeUsers {
     /// Creates a service whose access tokens are valid for `access_ms`.
@@ -62,7 +62,7 @@ impl FakeUsers {
     }
 
     /// Makes all other calls return an empty reply.
-    pub fn of_an_empty_cluster(self) -> Self {
+    pub fn empty_cluster(self) -> Self {
         Self { is_empty: true, ..self }
     }
 
@@ -77,8 +77,8 @@ impl FakeUsers {
     }
 
     /// Makes identity checks fail from now on.
-    pub fn fall_silent(&self) {
-        self.is_silent.store(true, Ordering::SeqCst);
+    pub fn stop_responding(&self) {
+        self.is_unresponsive.store(true, Ordering::SeqCst);
     }
 
     pub fn waiting(&self) -> usize {
@@ -115,7 +115,7 @@ macro_rules! not_here {
             async fn login(&self, request: Request<LoginRequest>) -> Result<Response<LoginReply>, Status> {
                 let request = request.into_inner();
                 self.from.lock().unwrap().clone_from(&request.address);
-                if request.user == WAITS {
+                if request.user == HANGING_USER {
                     self.waiting.fetch_add(1, Ordering::SeqCst);
                     return std::future::pending().await;
                 }
@@ -139,7 +139,7 @@ macro_rules! not_here {
                 Ok(Response::new(LoginReply { refresh_token: String::new(), ..self.session(name, role) }))
             }
             async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIReply>, Status> {
-                if self.is_silent.load(Ordering::SeqCst) {
+                if self.is_unresponsive.load(Ordering::SeqCst) {
                     return Err(Status::unavailable("no leader"));
                 }
                 let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -232,13 +232,13 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
 }
 
 /// An HTTP response.
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub headers: ureq::http::HeaderMap,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
@@ -246,7 +246,7 @@ impl Answer {
 
 impl Console {
     /// Sends one request, without following redirects.
-    pub async fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    pub async fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
         let mut request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -261,15 +261,16 @@ impl Console {
         });
         let mut answer = answer.await.unwrap();
         let body = answer.body_mut().read_to_string().unwrap();
-        Answer { status: answer.status().as_u16(), headers: answer.headers().clone(), body }
+        HttpResponse { status: answer.status().as_u16(), headers: answer.headers().clone(), body }
     }
 
-    pub async fn form(&self, path: &str, cookie: &str, body: &str) -> Answer {
-        self.ask("POST", path, &[("cookie", cookie), ("content-type", "application/x-www-form-urlencoded")], body).await
+    pub async fn form(&self, path: &str, cookie: &str, body: &str) -> HttpResponse {
+        self.request("POST", path, &[("cookie", cookie), ("content-type", "application/x-www-form-urlencoded")], body)
+            .await
     }
 
-    pub async fn page(&self, path: &str, cookie: &str) -> Answer {
-        self.ask("GET", path, &[("cookie", cookie)], "").await
+    pub async fn page(&self, path: &str, cookie: &str) -> HttpResponse {
+        self.request("GET", path, &[("cookie", cookie)], "").await
     }
 
     /// Logs in and returns the session cookie.

@@ -172,7 +172,7 @@ impl Wire for Checksums {
 
 impl Checksums {
     /// Computes the checksums of `data`, which starts `offset` bytes into its chunk.
-    pub fn of(offset: u32, data: &[u8]) -> Self {
+    pub fn compute(offset: u32, data: &[u8]) -> Self {
         if offset.is_multiple_of(BLOCK_SIZE) && data.len().is_multiple_of(BLOCK_SIZE as usize) {
             Self::Blocks(data.chunks_exact(BLOCK_SIZE as usize).map(crc32c::crc32c).collect())
         } else {
@@ -334,7 +334,7 @@ pub struct ZerosReply {
 
 impl ZerosReply {
     /// Marks a chunk as all zeros. `nth` counts from the first requested chunk.
-    pub fn note(&mut self, nth: u32) {
+    pub fn insert(&mut self, nth: u32) {
         let word = nth as usize / 64;
         if self.zeros.len() <= word {
             self.zeros.resize(word + 1, 0);
@@ -525,10 +525,10 @@ mod tests {
     #[test]
     fn checksums_follow_alignment() {
         let data = vec![7_u8; 8192];
-        assert!(matches!(Checksums::of(4096, &data), Checksums::Blocks(b) if b.len() == 2));
-        assert!(matches!(Checksums::of(1, &data), Checksums::Bytes(_)));
+        assert!(matches!(Checksums::compute(4096, &data), Checksums::Blocks(b) if b.len() == 2));
+        assert!(matches!(Checksums::compute(1, &data), Checksums::Bytes(_)));
         for offset in [0, 1] {
-            let sums = Checksums::of(offset, &data);
+            let sums = Checksums::compute(offset, &data);
             assert!(sums.verify(offset, &data));
             let mut bad = data.clone();
             bad[5000] ^= 1;
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn an_allocation_reply_travels_and_tells_each_block() {
+    fn an_allocation_reply_round_trips_and_reports_each_block() {
         let mut reply = AllocationReply { written: [0; BLOCK_WORDS] };
         reply.written[1] = 1 << 3;
         let back = AllocationReply::from_bytes(&reply.to_bytes()).unwrap();
@@ -568,19 +568,19 @@ mod tests {
     }
 
     #[test]
-    fn a_zeros_reply_travels_and_is_bounded() {
+    fn a_zeros_reply_round_trips_and_is_bounded() {
         let mut reply = ZerosReply::default();
         assert_eq!(ZerosReply::from_bytes(&reply.to_bytes()), Ok(reply.clone()));
         let zeros = [0, 63, 64, MAX_ZEROS_CHUNKS - 1];
-        zeros.iter().for_each(|nth| reply.note(*nth));
+        zeros.iter().for_each(|nth| reply.insert(*nth));
         let back = ZerosReply::from_bytes(&reply.to_bytes()).unwrap();
         assert_eq!(back.iter().collect::<Vec<_>>(), zeros);
-        reply.note(MAX_ZEROS_CHUNKS + 64);
+        reply.insert(MAX_ZEROS_CHUNKS + 64);
         assert!(ZerosReply::from_bytes(&reply.to_bytes()).is_err());
     }
 
     #[test]
-    fn a_refusal_travels_with_its_configuration() {
+    fn a_refusal_round_trips_with_its_configuration() {
         let config = PgConfig {
             pg: PgId::default(),
             epoch: Epoch(4),

@@ -1,7 +1,7 @@
 //! The protobuf form of a tree, for transfer and storage. Decoding validates the tree, because an inconsistent one
 //! would return data from the wrong layer.
 
-use super::{End, Gone, Node, RUN, Tree, run_of};
+use super::{Node, RUN_LENGTH, RetiredRange, ShrinkBoundary, Tree, run_of};
 use crate::{
     ids::{ByteOffset, LayerId, PoolId, Revision, VtreeId},
     pb,
@@ -12,8 +12,11 @@ impl Tree {
     /// Converts the tree to protobuf, adding its id, its pool and the revision that last changed it.
     pub fn to_message(&self, id: VtreeId, pool: PoolId, changed: Revision) -> pb::Tree {
         let node = |node: &Node| pb::LivingLayer { layer: node.layer.0, below: node.below.map(|below| below.0) };
-        let gone =
-            |gone: &Gone| pb::GoneLayers { first: gone.first.0, last: gone.last.0, into: gone.into.map(|into| into.0) };
+        let gone = |gone: &RetiredRange| pb::GoneLayers {
+            first: gone.first.0,
+            last: gone.last.0,
+            into: gone.into.map(|into| into.0),
+        };
         pb::Tree {
             id: id.0,
             pool_id: pool.0,
@@ -65,12 +68,12 @@ impl TryFrom<&pb::Tree> for Tree {
 
     fn try_from(message: &pb::Tree) -> Result<Self, MalformedMessage> {
         let node = |node: &pb::LivingLayer| Node { layer: LayerId(node.layer), below: node.below.map(LayerId) };
-        let gone = |gone: &pb::GoneLayers| Gone {
+        let gone = |gone: &pb::GoneLayers| RetiredRange {
             first: LayerId(gone.first),
             last: LayerId(gone.last),
             into: gone.into.map(LayerId),
         };
-        let end = |end: &pb::LayersEnd| End { under: LayerId(end.under), from: ByteOffset(end.from_byte) };
+        let end = |end: &pb::LayersEnd| ShrinkBoundary { under: LayerId(end.under), from: ByteOffset(end.from_byte) };
         let tree = Self {
             runs: message.runs,
             since: message.since,
@@ -79,7 +82,7 @@ impl TryFrom<&pb::Tree> for Tree {
             ends: message.ends.iter().map(end).collect(),
         };
         // With more runs, layer numbers would overflow `u32`.
-        if tree.runs > u32::MAX / RUN + 1 {
+        if tree.runs > u32::MAX / RUN_LENGTH + 1 {
             return Err(MalformedMessage::Value { field: "tree.runs", value: tree.runs.into() });
         }
         let bad = |(field, layer): (_, LayerId)| MalformedMessage::Value { field, value: layer.0.into() };
@@ -95,15 +98,15 @@ mod tests {
     /// Builds a volume with a snapshot and a clone, plus retired layers from deleted snapshots and a deleted clone.
     fn tree() -> Tree {
         let mut tree = Tree::new();
-        let heads: Vec<LayerId> = (0..3).map(|below| tree.grow(LayerId(below)).expect("there is room")).collect();
-        let clones = [0, 0].map(|below| tree.grow(LayerId(below)).expect("there is room"));
+        let heads: Vec<LayerId> = (0..3).map(|below| tree.add_layer(LayerId(below)).expect("there is room")).collect();
+        let clones = [0, 0].map(|below| tree.add_layer(LayerId(below)).expect("there is room"));
         tree.shrink(heads[2], ByteOffset(4096)).expect("there is room");
-        tree.settle(&[LayerId(0), heads[2], clones[1]].into());
+        tree.retire_unused(&[LayerId(0), heads[2], clones[1]].into());
         tree
     }
 
     #[test]
-    fn a_tree_is_the_same_after_its_journey() {
+    fn a_tree_round_trips() {
         let tree = tree();
         assert!(!tree.gone.is_empty() && !tree.ends.is_empty() && tree.live.len() > 2, "{tree:?}");
         let message = tree.to_message(VtreeId(7), PoolId(2), Revision(9));
@@ -112,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_a_tree_is_refused() {
+    fn an_invalid_tree_is_refused() {
         type Plant = fn(&mut pb::Tree);
         let plants: [(Plant, &str); 10] = [
             (|tree| tree.runs = u32::MAX, "tree.runs"),

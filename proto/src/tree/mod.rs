@@ -21,12 +21,12 @@ use crate::{
 };
 
 /// Layer numbers are allocated in runs of this size. A volume takes consecutive numbers from its run, so its retired
-/// layers coalesce into one [`Gone`] record.
-pub const RUN: u32 = 4096;
+/// layers coalesce into one [`RetiredRange`] record.
+pub const RUN_LENGTH: u32 = 4096;
 /// Maximum live layers in the chain from a head to the root: a read may have to check each of them.
-pub const MAX_WAY: usize = 127;
-/// Maximum number of [`Gone`] and [`End`] records together. At the limit a tree refuses new runs and shrinks.
-pub const MAX_NOTES: usize = 4096;
+pub const MAX_CHAIN_LENGTH: usize = 127;
+/// Maximum number of [`RetiredRange`] and [`ShrinkBoundary`] records together. At the limit a tree refuses new runs and shrinks.
+pub const MAX_RECORDS: usize = 4096;
 
 /// The live layers, retired layers and shrink boundaries of one tree of volumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,9 +38,9 @@ pub struct Tree {
     /// The live layers, in ascending order.
     pub live: Vec<Node>,
     /// The ranges of retired layers, in ascending order and without overlaps.
-    pub gone: Vec<Gone>,
+    pub gone: Vec<RetiredRange>,
     /// The shrink boundaries, in ascending order of `under`.
-    pub ends: Vec<End>,
+    pub ends: Vec<ShrinkBoundary>,
 }
 
 /// A live layer and its parent.
@@ -54,7 +54,7 @@ pub struct Node {
 
 /// A range of retired layers that share one alias.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Gone {
+pub struct RetiredRange {
     /// The lowest layer number of the range.
     pub first: LayerId,
     /// The highest layer number of the range, inclusive.
@@ -65,7 +65,7 @@ pub struct Gone {
 
 /// A shrink boundary: a volume that sees layer `under` sees no data of lower layers from offset `from` on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct End {
+pub struct ShrinkBoundary {
     /// The first layer after the volume shrank.
     pub under: LayerId,
     /// The volume's size after the shrink; block-aligned.
@@ -74,37 +74,37 @@ pub struct End {
 
 /// What a layer number resolves to in a tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Counts {
+pub enum LayerResolution {
     /// This live layer: the layer itself, or the one that it is merged into.
-    As(LayerId),
+    Live(LayerId),
     /// Nothing: the layer is retired and no volume sees its data.
-    OfNobody,
+    Unreferenced,
     /// Unknown: the layer is newer than this version of the tree.
     Newer,
 }
 
 /// Why a layer or shrink boundary cannot be added. The tree is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Full {
+pub enum TreeError {
     /// The given layer is not live.
     #[error("layer {layer} is retired or unknown")]
-    NotAlive {
+    NotLive {
         /// The retired or unknown layer.
         layer: LayerId,
     },
     /// The layer chain has reached its maximum length. `pflex volume import` matches this text in the replies of MDMs
     /// of any release, so it must not change.
-    #[error("{MAX_WAY} layers lie on one another already")]
-    Deep,
-    /// The tree has reached [`MAX_NOTES`] records of retired layers and shrinks.
+    #[error("{MAX_CHAIN_LENGTH} layers lie on one another already")]
+    ChainTooLong,
+    /// The tree has reached [`MAX_RECORDS`] records of retired layers and shrinks.
     #[error(
-        "the snapshot tree has reached its limit of {MAX_NOTES} records of deleted snapshots, deleted clones and \
+        "the snapshot tree has reached its limit of {MAX_RECORDS} records of deleted snapshots, deleted clones and \
          shrinks"
     )]
-    Notes,
+    TooManyRecords,
     /// The layer numbers are exhausted.
     #[error("the snapshot tree has run out of layer numbers")]
-    Numbers,
+    NumbersExhausted,
 }
 
 /// One step in merging the retired layers of a replica's chunk stack. It does not change what any volume reads (L11).
@@ -123,7 +123,7 @@ pub struct Merge {
 pub struct View {
     /// The visible layer numbers as inclusive ranges, newest first.
     ranges: Vec<(LayerId, LayerId)>,
-    ends: Vec<End>,
+    ends: Vec<ShrinkBoundary>,
 }
 
 impl Default for Tree {
@@ -144,28 +144,29 @@ impl Tree {
     ///
     /// # Errors
     /// If `below` is not live, or a limit of the tree is reached.
-    pub fn grow(&mut self, below: LayerId) -> Result<LayerId, Full> {
-        self.grow_within(below, MAX_WAY)
+    pub fn add_layer(&mut self, below: LayerId) -> Result<LayerId, TreeError> {
+        self.add_layer_within(below, MAX_CHAIN_LENGTH)
     }
 
-    /// [`Self::grow`] with a custom chain length limit, for temporary layers that are merged when a shrink or move
+    /// [`Self::add_layer`] with a custom chain length limit, for temporary layers that are merged when a shrink or move
     /// ends.
     ///
     /// # Errors
     /// If `below` is not live, or a limit of the tree is reached.
-    pub fn grow_within(&mut self, below: LayerId, longest_way: usize) -> Result<LayerId, Full> {
+    pub fn add_layer_within(&mut self, below: LayerId, max_chain_length: usize) -> Result<LayerId, TreeError> {
         if self.node(below).is_none() {
-            return Err(Full::NotAlive { layer: below });
+            return Err(TreeError::NotLive { layer: below });
         }
-        if self.way(below).count() >= longest_way {
-            return Err(Full::Deep);
+        if self.chain(below).count() >= max_chain_length {
+            return Err(TreeError::ChainTooLong);
         }
-        let next = below.0.checked_add(1).map(LayerId).filter(|next| next.0 % RUN != 0 && run_of(*next) >= self.since);
-        let layer = match next.filter(|next| self.counts(*next) == Counts::Newer) {
+        let next =
+            below.0.checked_add(1).map(LayerId).filter(|next| next.0 % RUN_LENGTH != 0 && run_of(*next) >= self.since);
+        let layer = match next.filter(|next| self.resolve(*next) == LayerResolution::Newer) {
             Some(next) => next,
-            None if self.gone.len() + self.ends.len() >= MAX_NOTES => return Err(Full::Notes),
+            None if self.gone.len() + self.ends.len() >= MAX_RECORDS => return Err(TreeError::TooManyRecords),
             None => {
-                let first = self.runs.checked_mul(RUN).ok_or(Full::Numbers)?;
+                let first = self.runs.checked_mul(RUN_LENGTH).ok_or(TreeError::NumbersExhausted)?;
                 self.runs += 1;
                 LayerId(first)
             }
@@ -178,23 +179,23 @@ impl Tree {
     /// Records a shrink: a volume that sees the live layer `under` sees no data of lower layers from offset `from` on.
     ///
     /// # Errors
-    /// If `under` is not live, or the tree has [`MAX_NOTES`] records.
-    pub fn shrink(&mut self, under: LayerId, from: ByteOffset) -> Result<(), Full> {
+    /// If `under` is not live, or the tree has [`MAX_RECORDS`] records.
+    pub fn shrink(&mut self, under: LayerId, from: ByteOffset) -> Result<(), TreeError> {
         if self.node(under).is_none() {
-            return Err(Full::NotAlive { layer: under });
+            return Err(TreeError::NotLive { layer: under });
         }
-        if self.gone.len() + self.ends.len() >= MAX_NOTES {
-            return Err(Full::Notes);
+        if self.gone.len() + self.ends.len() >= MAX_RECORDS {
+            return Err(TreeError::TooManyRecords);
         }
         let at = self.ends.partition_point(|end| end.under <= under);
-        self.ends.insert(at, End { under, from });
+        self.ends.insert(at, ShrinkBoundary { under, from });
         Ok(())
     }
 
     /// Retires the layers that are not in `has`, the set of layers in use, where possible: a layer without children
     /// becomes unreferenced, and a layer with one child is merged into that child.
-    pub fn settle(&mut self, has: &BTreeSet<LayerId>) {
-        while let Some((node, into)) = self.live.iter().find_map(|node| Some((*node, self.fate(node, has)?))) {
+    pub fn retire_unused(&mut self, has: &BTreeSet<LayerId>) {
+        while let Some((node, into)) = self.live.iter().find_map(|node| Some((*node, self.merge_target(node, has)?))) {
             self.live.retain(|other| other.layer != node.layer);
             for other in self.live.iter_mut().filter(|other| other.below == Some(node.layer)) {
                 other.below = node.below;
@@ -203,7 +204,7 @@ impl Tree {
                 gone.into = into;
             }
             let at = self.gone.partition_point(|gone| gone.first < node.layer);
-            self.gone.insert(at, Gone { first: node.layer, last: node.layer, into });
+            self.gone.insert(at, RetiredRange { first: node.layer, last: node.layer, into });
         }
         self.close_runs();
         self.gone.dedup_by(|next, gone| {
@@ -214,17 +215,18 @@ impl Tree {
             joins
         });
         let ends = std::mem::take(&mut self.ends);
-        let matters = |end: &End| {
+        let matters = |end: &ShrinkBoundary| {
             // A boundary is redundant if a later one of the same live layer hides at least as much.
-            let hidden = |later: &&End| later.under > end.under && later.from <= end.from;
-            let counts = self.counts(end.under);
-            counts != Counts::OfNobody && !ends.iter().filter(hidden).any(|later| self.counts(later.under) == counts)
+            let hidden = |later: &&ShrinkBoundary| later.under > end.under && later.from <= end.from;
+            let counts = self.resolve(end.under);
+            counts != LayerResolution::Unreferenced
+                && !ends.iter().filter(hidden).any(|later| self.resolve(later.under) == counts)
         };
         self.ends = ends.iter().filter(|end| matters(end)).copied().collect();
     }
 
     /// Returns `None` if the layer must stay. Otherwise returns `Some` of the child that it merges into, if it has one.
-    fn fate(&self, node: &Node, has: &BTreeSet<LayerId>) -> Option<Option<LayerId>> {
+    fn merge_target(&self, node: &Node, has: &BTreeSet<LayerId>) -> Option<Option<LayerId>> {
         if has.contains(&node.layer) {
             return None;
         }
@@ -241,7 +243,7 @@ impl Tree {
         for index in 0..self.gone.len() {
             let last = self.gone[index].last;
             let run = run_of(last);
-            let end = LayerId(run * RUN + (RUN - 1));
+            let end = LayerId(run * RUN_LENGTH + (RUN_LENGTH - 1));
             let follows = self.gone.get(index + 1).is_some_and(|next| next.first <= end);
             let lives = self.live.iter().any(|node| run_of(node.layer) == run);
             if run >= self.since && !follows && !lives {
@@ -251,21 +253,21 @@ impl Tree {
     }
 
     /// Resolves a layer number to the live layer that it belongs to, if any.
-    pub fn counts(&self, layer: LayerId) -> Counts {
+    pub fn resolve(&self, layer: LayerId) -> LayerResolution {
         if self.node(layer).is_some() {
-            return Counts::As(layer);
+            return LayerResolution::Live(layer);
         }
         let at = self.gone.partition_point(|gone| gone.last < layer);
         match self.gone.get(at).filter(|gone| gone.first <= layer) {
-            Some(Gone { into: Some(into), .. }) => Counts::As(*into),
-            Some(Gone { into: None, .. }) => Counts::OfNobody,
-            None => Counts::Newer,
+            Some(RetiredRange { into: Some(into), .. }) => LayerResolution::Live(*into),
+            Some(RetiredRange { into: None, .. }) => LayerResolution::Unreferenced,
+            None => LayerResolution::Newer,
         }
     }
 
     /// Returns the layers and shrink boundaries that are visible from the live layer `head`.
     pub fn view(&self, head: LayerId) -> View {
-        let way: BTreeSet<_> = self.way(head).collect();
+        let way: BTreeSet<_> = self.chain(head).collect();
         let gone = self.gone.iter().filter(|gone| gone.into.is_some_and(|into| way.contains(&into)));
         let mut ranges: Vec<_> = gone.map(|gone| (gone.first, gone.last)).collect();
         ranges.extend(way.iter().map(|layer| (*layer, *layer)));
@@ -278,23 +280,23 @@ impl Tree {
             joins
         });
         let mut view = View { ranges, ends: Vec::new() };
-        view.ends = self.ends.iter().filter(|end| view.has(end.under)).copied().collect();
+        view.ends = self.ends.iter().filter(|end| view.contains(end.under)).copied().collect();
         view
     }
 
     /// Returns the next merge step for a chunk stack with the layers `present` (ascending), or `None` if it is fully
     /// merged.
-    pub fn next_merge(&self, present: &[LayerId], place: ChunkIndex) -> Option<Merge> {
+    pub fn next_merge(&self, present: &[LayerId], chunk: ChunkIndex) -> Option<Merge> {
         present.iter().enumerate().find_map(|(index, from)| {
-            let living = match self.counts(*from) {
-                Counts::Newer => return None,
-                Counts::OfNobody => return Some(Merge { from: *from, into: None, end: 0 }),
-                Counts::As(living) => living,
+            let living = match self.resolve(*from) {
+                LayerResolution::Newer => return None,
+                LayerResolution::Unreferenced => return Some(Merge { from: *from, into: None, end: 0 }),
+                LayerResolution::Live(living) => living,
             };
-            let same = |layer: &LayerId| self.counts(*layer) == Counts::As(living);
+            let same = |layer: &LayerId| self.resolve(*layer) == LayerResolution::Live(living);
             // Ignore the shrink boundaries of other volumes that also saw this layer.
             let ends = self.ends.iter().filter(|end| end.under > *from && same(&end.under));
-            let end_in = |end: &End| blocks_before(end.from, place);
+            let end_in = |end: &ShrinkBoundary| blocks_before(end.from, chunk);
             if let Some(into) = present[index + 1..].iter().find(|layer| same(layer)) {
                 let end = ends.filter(|end| end.under <= *into).map(end_in).min().unwrap_or(BLOCKS_PER_CHUNK as u16);
                 return Some(Merge { from: *from, into: Some(*into), end });
@@ -307,7 +309,7 @@ impl Tree {
     }
 
     /// Returns the parent of a live layer.
-    pub fn below(&self, layer: LayerId) -> Option<LayerId> {
+    pub fn parent(&self, layer: LayerId) -> Option<LayerId> {
         self.node(layer)?.below
     }
 
@@ -316,7 +318,7 @@ impl Tree {
     }
 
     /// Returns the chain of live layers from `from` down to the root.
-    fn way(&self, from: LayerId) -> impl Iterator<Item = LayerId> {
+    fn chain(&self, from: LayerId) -> impl Iterator<Item = LayerId> {
         std::iter::successors(self.node(from), |node| self.node(node.below?)).map(|node| node.layer)
     }
 }
@@ -324,31 +326,31 @@ impl Tree {
 impl View {
     /// Whether the data of `layer` at volume offset `at` is visible, unless a newer layer covers it.
     pub fn sees(&self, layer: LayerId, at: ByteOffset) -> bool {
-        self.has(layer) && !self.ends.iter().any(|end| end.under > layer && end.from <= at)
+        self.contains(layer) && !self.ends.iter().any(|end| end.under > layer && end.from <= at)
     }
 
     /// Returns how many leading blocks of `layer` are visible in the chunk `chunk`.
-    pub fn blocks(&self, layer: LayerId, place: ChunkIndex) -> u16 {
-        if !self.has(layer) {
+    pub fn blocks(&self, layer: LayerId, chunk: ChunkIndex) -> u16 {
+        if !self.contains(layer) {
             return 0;
         }
         let ends = self.ends.iter().filter(|end| end.under > layer);
-        ends.map(|end| blocks_before(end.from, place)).min().unwrap_or(BLOCKS_PER_CHUNK as u16)
+        ends.map(|end| blocks_before(end.from, chunk)).min().unwrap_or(BLOCKS_PER_CHUNK as u16)
     }
 
-    fn has(&self, layer: LayerId) -> bool {
+    fn contains(&self, layer: LayerId) -> bool {
         let at = self.ranges.partition_point(|(first, _)| *first > layer);
         self.ranges.get(at).is_some_and(|(_, last)| layer <= *last)
     }
 }
 
 const fn run_of(layer: LayerId) -> u32 {
-    layer.0 / RUN
+    layer.0 / RUN_LENGTH
 }
 
 /// Returns how many blocks of the chunk `chunk` start before volume offset `at`.
-fn blocks_before(at: ByteOffset, place: ChunkIndex) -> u16 {
-    let start = place.0.saturating_mul(u64::from(CHUNK_SIZE));
+fn blocks_before(at: ByteOffset, chunk: ChunkIndex) -> u16 {
+    let start = chunk.0.saturating_mul(u64::from(CHUNK_SIZE));
     at.0.saturating_sub(start).div_ceil(u64::from(BLOCK_SIZE)).min(u64::from(BLOCKS_PER_CHUNK)) as u16
 }
 

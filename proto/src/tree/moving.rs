@@ -35,7 +35,7 @@ impl Move {
     /// into the next layer of the moving volumes, which is what flattens a clone.
     pub fn copied_part(&self, tree: &Tree) -> Tree {
         let mut part = tree.clone();
-        part.settle(&self.closed);
+        part.retire_unused(&self.closed);
         part
     }
 

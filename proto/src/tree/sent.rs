@@ -4,7 +4,7 @@
 //! sent with the request. Decoding validates the tree, since later code relies on acyclic parent links and sorted
 //! lists.
 
-use super::{End, Gone, Node, Tree, View};
+use super::{Node, RetiredRange, ShrinkBoundary, Tree, View};
 use crate::{
     codec::{CodecError, Reader, Wire},
     ids::LayerId,
@@ -15,9 +15,9 @@ use crate::{
 const MAX_LAYERS: usize = 1 << 18;
 
 wire_fields!(Node { layer, below });
-wire_fields!(Gone { first, last, into });
+wire_fields!(RetiredRange { first, last, into });
 
-impl Wire for End {
+impl Wire for ShrinkBoundary {
     fn encode(&self, out: &mut Vec<u8>) {
         self.under.encode(out);
         self.from.0.encode(out);
@@ -45,7 +45,7 @@ impl Wire for Tree {
             gone: reader.list(MAX_LAYERS)?,
             ends: reader.list(MAX_LAYERS)?,
         };
-        match tree.flaw() {
+        match tree.invalid_layer() {
             None => Ok(tree),
             Some(layer) => Err(CodecError::BadTag { what: "layer in a snapshot tree", value: layer.0.into() }),
         }
@@ -55,23 +55,24 @@ impl Wire for Tree {
 impl Tree {
     /// Returns a view of `layer` and the layers merged into it, without its ancestors. An unknown layer sees only
     /// itself.
-    pub fn alone(&self, layer: LayerId) -> View {
+    pub fn layer_view(&self, layer: LayerId) -> View {
         let gone = self.gone.iter().filter(|gone| gone.into == Some(layer)).map(|gone| (gone.first, gone.last));
         let mut ranges: Vec<_> = gone.chain([(layer, layer)]).collect();
         ranges.sort_unstable_by(|a, b| b.cmp(a));
         let mut view = View { ranges, ends: Vec::new() };
-        view.ends = self.ends.iter().filter(|end| view.has(end.under)).copied().collect();
+        view.ends = self.ends.iter().filter(|end| view.contains(end.under)).copied().collect();
         view
     }
 
     /// Returns a layer that violates the tree's invariants, or `None` if the tree is valid.
-    fn flaw(&self) -> Option<LayerId> {
+    fn invalid_layer(&self) -> Option<LayerId> {
         let stands = |node: &&Node| node.below.is_none_or(|below| below < node.layer && self.node(below).is_some());
         let unordered = self.live.windows(2).find(|pair| pair[0].layer >= pair[1].layer).map(|pair| pair[1].layer);
         let hangs = || self.live.iter().find(|node| !stands(node)).map(|node| node.layer);
         let turned = || self.gone.iter().find(|gone| gone.first > gone.last).map(|gone| gone.first);
         let overlaps = || self.gone.windows(2).find(|pair| pair[0].last >= pair[1].first).map(|pair| pair[1].first);
-        let nowhere = |gone: &&Gone| gone.into.is_some_and(|into| into <= gone.last || self.node(into).is_none());
+        let nowhere =
+            |gone: &&RetiredRange| gone.into.is_some_and(|into| into <= gone.last || self.node(into).is_none());
         let lost = || self.gone.iter().find(nowhere).map(|gone| gone.first);
         let ends = || self.ends.windows(2).find(|pair| pair[0].under > pair[1].under).map(|pair| pair[1].under);
         unordered.or_else(hangs).or_else(turned).or_else(overlaps).or_else(lost).or_else(ends)
@@ -87,16 +88,16 @@ mod tests {
     fn tree() -> (Tree, [LayerId; 3]) {
         let mut tree = Tree::new();
         let root = LayerId(0);
-        let second = tree.grow(root).unwrap();
-        let head = tree.grow(second).unwrap();
-        let clone = tree.grow(root).unwrap();
+        let second = tree.add_layer(root).unwrap();
+        let head = tree.add_layer(second).unwrap();
+        let clone = tree.add_layer(root).unwrap();
         tree.shrink(head, ByteOffset(7 * u64::from(BLOCK_SIZE))).unwrap();
-        tree.settle(&[root, head, clone].into());
+        tree.retire_unused(&[root, head, clone].into());
         (tree, [second, head, clone])
     }
 
     #[test]
-    fn a_tree_arrives_as_sent_and_one_that_leads_nowhere_is_refused() {
+    fn a_tree_round_trips_and_one_with_broken_links_is_refused() {
         let (tree, [_, head, clone]) = tree();
         let bytes = tree.to_bytes();
         assert_eq!(Tree::from_bytes(&bytes), Ok(tree.clone()));
@@ -121,13 +122,13 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_alone_has_what_went_into_it_and_nothing_below() {
+    fn a_layer_view_has_its_merged_layers_and_no_ancestors() {
         let (tree, [second, head, clone]) = tree();
-        let alone = tree.alone(head);
-        let place = ChunkIndex(0);
-        assert_eq!((alone.blocks(head, place), alone.blocks(second, place)), (256, 7), "the end is between them");
-        assert_eq!((alone.blocks(LayerId(0), place), alone.blocks(clone, place)), (0, 0));
+        let alone = tree.layer_view(head);
+        let chunk = ChunkIndex(0);
+        assert_eq!((alone.blocks(head, chunk), alone.blocks(second, chunk)), (256, 7), "the end is between them");
+        assert_eq!((alone.blocks(LayerId(0), chunk), alone.blocks(clone, chunk)), (0, 0));
         let newer = LayerId(77);
-        assert_eq!((tree.alone(newer).blocks(newer, place), tree.view(newer).blocks(newer, place)), (256, 0));
+        assert_eq!((tree.layer_view(newer).blocks(newer, chunk), tree.view(newer).blocks(newer, chunk)), (256, 0));
     }
 }

@@ -14,7 +14,7 @@ use crate::codec::Wire as _;
 /// The blocks that the test writes, on both sides of a chunk boundary.
 const BLOCKS: [u64; 8] = [0, 1, 7, 254, 255, 256, 257, 300];
 const SIZES: [u64; 6] = [1, 7, 255, 256, 257, 512];
-const PLACES: u64 = 2;
+const CHUNKS: u64 = 2;
 
 type Layers = BTreeMap<LayerId, BTreeMap<u16, u32>>;
 
@@ -30,7 +30,7 @@ struct World {
     trees: Vec<Tree>,
     volumes: Vec<Volume>,
     /// The layers of each replica, by chunk index. A block value of 0 is an explicit zero entry.
-    copies: [BTreeMap<u64, Layers>; 3],
+    replicas: [BTreeMap<u64, Layers>; 3],
     stamp: u32,
     planted: Planted,
 }
@@ -41,14 +41,14 @@ enum Planted {
     Nothing,
     NoEnds,
     /// Treats layers that the tree does not know as unreferenced, and drops them.
-    NewerGoes,
+    DropsNewerLayers,
 }
 
 const fn at(block: u64) -> ByteOffset {
     ByteOffset(block * BLOCK_SIZE as u64)
 }
 
-const fn place_of(block: u64) -> (u64, u16) {
+const fn locate_block(block: u64) -> (u64, u16) {
     (block / BLOCKS_PER_CHUNK as u64, (block % BLOCKS_PER_CHUNK as u64) as u16)
 }
 
@@ -65,20 +65,20 @@ impl World {
     fn new(seed: u64, planted: Planted) -> Self {
         let volume = Volume { head: LayerId(0), frozen: false, blocks: BTreeMap::new() };
         let random = ChaCha8Rng::seed_from_u64(seed);
-        let copies = Default::default();
-        Self { random, trees: vec![Tree::new()], volumes: vec![volume], copies, stamp: 0, planted }
+        let replicas = Default::default();
+        Self { random, trees: vec![Tree::new()], volumes: vec![volume], replicas, stamp: 0, planted }
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Tree, &mut Vec<Volume>)) {
         let mut tree = self.trees.last().unwrap().clone();
         change(&mut tree, &mut self.volumes);
         let has: BTreeSet<_> = self.volumes.iter().map(|volume| volume.head).collect();
-        tree.settle(&has);
+        tree.retire_unused(&has);
         check(&tree, &has);
         self.trees.push(tree);
     }
 
-    fn act(&mut self) {
+    fn random_step(&mut self) {
         let which = self.random.random_range(0..self.volumes.len());
         let volume = self.volumes[which].clone();
         match self.random.random_range(0..20) {
@@ -87,23 +87,23 @@ impl World {
                 self.stamp += 1;
                 let stamp = if self.random.random_ratio(1, 4) { 0 } else { self.stamp };
                 self.volumes[which].blocks.insert(block, stamp);
-                let (place, block) = place_of(block);
-                for copy in &mut self.copies {
-                    copy.entry(place).or_default().entry(volume.head).or_default().insert(block, stamp);
+                let (chunk, block) = locate_block(block);
+                for copy in &mut self.replicas {
+                    copy.entry(chunk).or_default().entry(volume.head).or_default().insert(block, stamp);
                 }
             }
             9..12 if !volume.frozen && self.volumes.len() < 12 => self.change(|tree, volumes| {
-                volumes[which].head = tree.grow(volume.head).unwrap();
+                volumes[which].head = tree.add_layer(volume.head).unwrap();
                 volumes.push(Volume { frozen: true, ..volume });
             }),
             12..14 if volume.frozen && self.volumes.len() < 12 => self.change(|tree, volumes| {
-                volumes.push(Volume { head: tree.grow(volume.head).unwrap(), frozen: false, ..volume });
+                volumes.push(Volume { head: tree.add_layer(volume.head).unwrap(), frozen: false, ..volume });
             }),
             14..17 if self.volumes.len() > 1 => self.change(|_, volumes| drop(volumes.swap_remove(which))),
             17 if !volume.frozen => {
                 let size = *SIZES.choose(&mut self.random).unwrap();
                 self.change(|tree, volumes| {
-                    let head = tree.grow(volume.head).unwrap();
+                    let head = tree.add_layer(volume.head).unwrap();
                     tree.shrink(head, at(size)).unwrap();
                     volumes[which].head = head;
                     volumes[which].blocks.retain(|block, _| *block < size);
@@ -120,15 +120,15 @@ impl World {
         if self.planted == Planted::NoEnds {
             tree.ends.clear();
         }
-        let copy = self.random.random_range(0..self.copies.len());
-        for place in 0..PLACES {
-            let Some(layers) = self.copies[copy].get_mut(&place) else { continue };
+        let copy = self.random.random_range(0..self.replicas.len());
+        for chunk in 0..CHUNKS {
+            let Some(layers) = self.replicas[copy].get_mut(&chunk) else { continue };
             for _ in 0..self.random.random_range(0..6) {
                 let present: Vec<_> = layers.keys().copied().collect();
-                if self.planted == Planted::NewerGoes {
-                    layers.retain(|layer, _| tree.counts(*layer) != Counts::Newer);
+                if self.planted == Planted::DropsNewerLayers {
+                    layers.retain(|layer, _| tree.resolve(*layer) != LayerResolution::Newer);
                 }
-                let Some(step) = tree.next_merge(&present, ChunkIndex(place)) else { break };
+                let Some(step) = tree.next_merge(&present, ChunkIndex(chunk)) else { break };
                 merge(layers, step);
             }
         }
@@ -138,12 +138,12 @@ impl World {
         let tree = self.trees.last().unwrap();
         for volume in &self.volumes {
             let view = tree.view(volume.head);
-            for (copy, block) in self.copies.iter().flat_map(|copy| BLOCKS.map(|block| (copy, block))) {
-                let (place, inside) = place_of(block);
-                let mut layers = copy.get(&place).into_iter().flatten().rev();
+            for (copy, block) in self.replicas.iter().flat_map(|copy| BLOCKS.map(|block| (copy, block))) {
+                let (chunk, inside) = locate_block(block);
+                let mut layers = copy.get(&chunk).into_iter().flatten().rev();
                 let found = layers.find_map(|(layer, blocks)| {
                     let sees = view.sees(*layer, at(block));
-                    assert_eq!(sees, inside < view.blocks(*layer, ChunkIndex(place)));
+                    assert_eq!(sees, inside < view.blocks(*layer, ChunkIndex(chunk)));
                     blocks.get(&inside).filter(|_| sees)
                 });
                 let (found, wanted) =
@@ -172,83 +172,86 @@ fn check(tree: &Tree, has: &BTreeSet<LayerId>) {
 fn run(seed: u64, planted: Planted) -> Result<(), String> {
     let mut world = World::new(seed, planted);
     for _ in 0..80 {
-        world.act();
+        world.random_step();
         world.compare()?;
     }
     // A fully merged replica keeps only layers that resolve to live ones, whatever its merge history.
     let tree = world.trees.last().unwrap().clone();
     assert_eq!(Tree::from_bytes(&tree.to_bytes()), Ok(tree.clone()), "it can be sent");
-    for copy in &mut world.copies {
-        for (place, layers) in copy {
-            while let Some(step) = tree.next_merge(&layers.keys().copied().collect::<Vec<_>>(), ChunkIndex(*place)) {
+    for copy in &mut world.replicas {
+        for (chunk, layers) in copy {
+            while let Some(step) = tree.next_merge(&layers.keys().copied().collect::<Vec<_>>(), ChunkIndex(*chunk)) {
                 merge(layers, step);
             }
-            let counted = layers.keys().map(|layer| tree.counts(*layer)).collect::<Vec<_>>();
-            assert!(counted.iter().all(|counts| matches!(counts, Counts::As(_))), "{counted:?}");
+            let counted = layers.keys().map(|layer| tree.resolve(*layer)).collect::<Vec<_>>();
+            assert!(counted.iter().all(|counts| matches!(counts, LayerResolution::Live(_))), "{counted:?}");
         }
     }
     world.compare()
 }
 
 #[test]
-fn every_volume_shows_what_was_written_to_it_however_copies_merge() {
+fn every_volume_shows_what_was_written_to_it_however_replicas_merge() {
     let one = crate::testing::seed_from_env();
     let seeds = one.map_or(0..250, |seed| seed..seed + 1);
     for seed in seeds {
         let result = std::panic::catch_unwind(|| run(seed, Planted::Nothing));
         assert!(matches!(result, Ok(Ok(()))), "PFLEX_SEED={seed} fails: {result:?}");
     }
-    for planted in [Planted::NoEnds, Planted::NewerGoes] {
+    for planted in [Planted::NoEnds, Planted::DropsNewerLayers] {
         assert!((0..200).any(|seed| run(seed, planted).is_err()), "a rule is missing and nothing shows it");
     }
 }
 
 #[test]
-fn clones_and_snapshots_that_come_and_go_leave_few_notes() {
+fn deleted_clones_and_snapshots_leave_few_records() {
     let mut tree = Tree::new();
     let mut head = LayerId(0);
     for _ in 0..10_000 {
         let snapshot = head;
-        head = tree.grow(snapshot).unwrap();
-        let clone = tree.grow(snapshot).unwrap();
+        head = tree.add_layer(snapshot).unwrap();
+        let clone = tree.add_layer(snapshot).unwrap();
         assert_ne!(run_of(clone), run_of(head));
-        tree.settle(&[head, snapshot, clone].into());
-        tree.settle(&[head].into());
+        tree.retire_unused(&[head, snapshot, clone].into());
+        tree.retire_unused(&[head].into());
         assert_eq!(tree.live.len(), 1);
-        assert_eq!(tree.counts(snapshot), Counts::As(head));
-        assert_eq!(tree.counts(clone), Counts::OfNobody);
+        assert_eq!(tree.resolve(snapshot), LayerResolution::Live(head));
+        assert_eq!(tree.resolve(clone), LayerResolution::Unreferenced);
     }
     assert!(tree.gone.len() < 10, "{} notes", tree.gone.len());
-    assert_eq!(tree.counts(LayerId(0)), Counts::As(head));
+    assert_eq!(tree.resolve(LayerId(0)), LayerResolution::Live(head));
 }
 
 #[test]
 fn limits_refuse_and_change_nothing() {
     let mut tree = Tree::new();
     let mut head = LayerId(0);
-    for _ in 1..MAX_WAY {
-        head = tree.grow(head).unwrap();
+    for _ in 1..MAX_CHAIN_LENGTH {
+        head = tree.add_layer(head).unwrap();
     }
     let before = tree.clone();
-    assert_eq!(tree.grow(head), Err(Full::Deep));
-    assert_eq!(tree.grow(LayerId(9999)), Err(Full::NotAlive { layer: LayerId(9999) }));
-    tree.runs = u32::MAX / RUN + 1;
-    assert_eq!(tree.grow(LayerId(0)), Err(Full::Numbers));
+    assert_eq!(tree.add_layer(head), Err(TreeError::ChainTooLong));
+    assert_eq!(tree.add_layer(LayerId(9999)), Err(TreeError::NotLive { layer: LayerId(9999) }));
+    tree.runs = u32::MAX / RUN_LENGTH + 1;
+    assert_eq!(tree.add_layer(LayerId(0)), Err(TreeError::NumbersExhausted));
     tree.runs = 1;
     assert_eq!(tree, before);
-    (0..MAX_NOTES as u64).for_each(|size| tree.shrink(head, at(size)).unwrap());
-    assert_eq!((tree.shrink(head, at(1)), tree.grow(LayerId(0))), (Err(Full::Notes), Err(Full::Notes)));
+    (0..MAX_RECORDS as u64).for_each(|size| tree.shrink(head, at(size)).unwrap());
+    assert_eq!(
+        (tree.shrink(head, at(1)), tree.add_layer(LayerId(0))),
+        (Err(TreeError::TooManyRecords), Err(TreeError::TooManyRecords))
+    );
 }
 
 #[test]
-fn after_a_restore_no_number_is_given_that_may_have_been_given_before() {
+fn layer_numbers_are_never_reused_after_a_restore() {
     let mut tree = Tree::new();
-    let head = tree.grow(LayerId(0)).unwrap();
+    let head = tree.add_layer(LayerId(0)).unwrap();
     tree.runs += 1000;
     tree.since = tree.runs;
-    let next = tree.grow(head).unwrap();
-    assert_eq!(next, LayerId(1001 * RUN));
-    tree.settle(&[next].into());
-    assert_eq!(tree.counts(LayerId(2)), Counts::Newer, "given by an MDM that is lost, to whom nobody knows");
-    assert_eq!(tree.grow(next), Ok(LayerId(1001 * RUN + 1)));
+    let next = tree.add_layer(head).unwrap();
+    assert_eq!(next, LayerId(1001 * RUN_LENGTH));
+    tree.retire_unused(&[next].into());
+    assert_eq!(tree.resolve(LayerId(2)), LayerResolution::Newer, "given by an MDM that is lost, to whom nobody knows");
+    assert_eq!(tree.add_layer(next), Ok(LayerId(1001 * RUN_LENGTH + 1)));
 }

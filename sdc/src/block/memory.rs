@@ -31,20 +31,20 @@ impl Shard {
     }
 
     /// Returns the indices of the blocks that a byte range touches.
-    fn touched(place: &Range<usize>) -> Range<usize> {
-        place.start / BLOCK..place.end.div_ceil(BLOCK)
+    fn touched_blocks(span: &Range<usize>) -> Range<usize> {
+        span.start / BLOCK..span.end.div_ceil(BLOCK)
     }
 
     /// Zeroes a byte range. Its whole blocks become holes unless `keep_provisioned` is set.
-    fn zero(&mut self, place: Range<usize>, keep_provisioned: bool) {
-        let whole = if place.end == self.data.len() { self.written.len() } else { place.end / BLOCK };
-        let whole = place.start.div_ceil(BLOCK)..whole;
+    fn zero(&mut self, span: Range<usize>, keep_provisioned: bool) {
+        let whole = if span.end == self.data.len() { self.written.len() } else { span.end / BLOCK };
+        let whole = span.start.div_ceil(BLOCK)..whole;
         if keep_provisioned {
-            self.written[Self::touched(&place)].fill(true);
+            self.written[Self::touched_blocks(&span)].fill(true);
         } else if whole.start < whole.end {
             self.written[whole].fill(false);
         }
-        self.data[place].fill(0);
+        self.data[span].fill(0);
     }
 }
 
@@ -64,7 +64,7 @@ impl MemoryBackend {
     }
 
     /// Calls `visit` with each shard that `range` touches and the byte range within that shard.
-    fn each_shard(&self, range: ByteRange, mut visit: impl FnMut(&RwLock<Shard>, Range<usize>)) {
+    fn for_each_shard(&self, range: ByteRange, mut visit: impl FnMut(&RwLock<Shard>, Range<usize>)) {
         let mut offset = range.offset.0;
         while offset < range.end().0 {
             let within = offset % SHARD_SIZE;
@@ -76,8 +76,8 @@ impl MemoryBackend {
     }
 
     fn zero(&self, range: ByteRange, keep_provisioned: bool) {
-        self.each_shard(range, |shard, place| {
-            shard.write().expect("no holder panics").zero(place, keep_provisioned);
+        self.for_each_shard(range, |shard, span| {
+            shard.write().expect("no holder panics").zero(span, keep_provisioned);
         });
     }
 }
@@ -85,14 +85,11 @@ impl MemoryBackend {
 impl BlockBackend for MemoryBackend {
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
         let mut pieces = Vec::with_capacity(1);
-        self.each_shard(range, |shard, place| {
+        self.for_each_shard(range, |shard, span| {
             let shard = shard.read().expect("no holder panics");
-            let is_hole = !shard.written[Shard::touched(&place)].contains(&true);
-            let piece = if is_hole {
-                Piece::Hole(place.len())
-            } else {
-                Piece::Data(Bytes::copy_from_slice(&shard.data[place]))
-            };
+            let is_hole = !shard.written[Shard::touched_blocks(&span)].contains(&true);
+            let piece =
+                if is_hole { Piece::Hole(span.len()) } else { Piece::Data(Bytes::copy_from_slice(&shard.data[span])) };
             pieces.push(piece);
         });
         Ok(Payload::of(pieces))
@@ -100,11 +97,11 @@ impl BlockBackend for MemoryBackend {
 
     async fn write(&self, offset: ByteOffset, data: Bytes, _durability: Durability) -> Result<(), IoError> {
         let mut from = 0;
-        self.each_shard(ByteRange { offset, length: ByteCount(data.len() as u64) }, |shard, place| {
-            let upto = from + place.len();
+        self.for_each_shard(ByteRange { offset, length: ByteCount(data.len() as u64) }, |shard, span| {
+            let upto = from + span.len();
             let mut shard = shard.write().expect("no holder panics");
-            shard.written[Shard::touched(&place)].fill(true);
-            shard.data[place].copy_from_slice(&data[from..upto]);
+            shard.written[Shard::touched_blocks(&span)].fill(true);
+            shard.data[span].copy_from_slice(&data[from..upto]);
             from = upto;
         });
         Ok(())
@@ -124,15 +121,15 @@ impl BlockBackend for MemoryBackend {
         Ok(())
     }
 
-    async fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
-        let mut extents = Extents::new(most);
-        self.each_shard(range, |shard, place| {
+    async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        let mut extents = Extents::new(max);
+        self.for_each_shard(range, |shard, span| {
             if extents.is_full() {
                 return;
             }
             let shard = shard.read().expect("no holder panics");
-            for block in Shard::touched(&place) {
-                let inside = place.start.max(block * BLOCK)..place.end.min((block + 1) * BLOCK);
+            for block in Shard::touched_blocks(&span) {
+                let inside = span.start.max(block * BLOCK)..span.end.min((block + 1) * BLOCK);
                 let state = if shard.written[block] { ExtentState::Data } else { ExtentState::Hole };
                 extents.push(state, inside.len() as u64);
             }
@@ -142,7 +139,7 @@ impl BlockBackend for MemoryBackend {
 }
 
 #[derive(Debug)]
-struct Offered {
+struct MemoryExport {
     info: ExportInfo,
     backend: Arc<MemoryBackend>,
     ended: CancellationToken,
@@ -151,7 +148,7 @@ struct Offered {
 /// Named devices in memory.
 #[derive(Debug, Default)]
 pub struct MemoryExports {
-    exports: RwLock<BTreeMap<String, Offered>>,
+    exports: RwLock<BTreeMap<String, MemoryExport>>,
 }
 
 impl MemoryExports {
@@ -167,7 +164,7 @@ impl MemoryExports {
         };
         let (backend, ended) = (Arc::new(MemoryBackend::new(size)), CancellationToken::new());
         let mut exports = self.exports.into_inner().unwrap_or_else(PoisonError::into_inner);
-        exports.insert(name.to_owned(), Offered { info, backend, ended });
+        exports.insert(name.to_owned(), MemoryExport { info, backend, ended });
         Self { exports: RwLock::new(exports) }
     }
 
@@ -183,7 +180,7 @@ impl Exports for MemoryExports {
     type Backend = MemoryBackend;
 
     fn list(&self) -> Vec<ExportSummary> {
-        let summary = |Offered { info, .. }: &Offered| ExportSummary {
+        let summary = |MemoryExport { info, .. }: &MemoryExport| ExportSummary {
             name: info.name.clone(),
             description: info.description.clone(),
         };
@@ -196,7 +193,8 @@ impl Exports for MemoryExports {
             "" if exports.len() == 1 => exports.values().next(),
             _ => exports.get(name),
         };
-        let Offered { info, backend, ended } = found.ok_or_else(|| OpenError::Unknown { name: name.to_owned() })?;
+        let MemoryExport { info, backend, ended } =
+            found.ok_or_else(|| OpenError::Unknown { name: name.to_owned() })?;
         Ok(Export { info: info.clone(), backend: Arc::clone(backend), ended: ended.clone() })
     }
 }

@@ -88,7 +88,7 @@ pub enum IoError {
     Unmapped(String),
     /// Acknowledged writes that were not flushed may be lost (S14).
     #[error("acknowledged writes that were not flushed may be lost: {0}")]
-    LostMemory(String),
+    UnflushedWritesLost(String),
     /// Anything else: the deadline passed, a right was withdrawn, data is unreadable.
     #[error("{0}")]
     Failed(String),
@@ -103,7 +103,7 @@ pub trait BlockBackend: Send + Sync + 'static {
     fn hang_up(&self) {}
 
     /// Returns this backend's limit on one connection's bytes in flight. It applies if lower than the server's limit.
-    fn room(&self) -> usize {
+    fn max_bytes_in_flight(&self) -> usize {
         usize::MAX
     }
 
@@ -141,17 +141,17 @@ pub trait BlockBackend: Send + Sync + 'static {
     /// Returns the allocation of a range as 1 to `max` consecutive extents from its start. They never extend beyond
     /// the range, but may cover only part of it. Reporting data is always safe; a reported hole must reflect every
     /// write acknowledged before the call.
-    fn extents(&self, range: ByteRange, _most: usize) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
+    fn extents(&self, range: ByteRange, _max: usize) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
         std::future::ready(Ok(vec![Extent { length: range.length, state: ExtentState::Data }]))
     }
 
-    /// Like [`extents`](Self::extents), but compares with a snapshot found by [`Exports::base`]: `Data` extents may
+    /// Like [`extents`](Self::extents), but compares with a snapshot found by [`Exports::base_snapshot`]: `Data` extents may
     /// differ, and `Hole` extents are unchanged.
     fn changes(
         &self,
         _since: VolumeId,
         _range: ByteRange,
-        _most: usize,
+        _max: usize,
     ) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
         std::future::ready(Err(IoError::NotSupported("this export has no snapshots")))
     }
@@ -240,7 +240,7 @@ pub trait Exports: Send + Sync + 'static {
 
     /// Looks up a snapshot by name as the base for changed-block queries. `None` if the export cannot be compared with
     /// it.
-    fn base(&self, _export: &ExportInfo, _snapshot: &str) -> Option<VolumeId> {
+    fn base_snapshot(&self, _export: &ExportInfo, _snapshot: &str) -> Option<VolumeId> {
         None
     }
 }

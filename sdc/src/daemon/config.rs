@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pflex_common::busy_poll::{BUSY_POLL_US, MOST_BUSY_POLL_US};
-use pflex_common::net::{Endpoint, Port, Written, ports};
+use pflex_common::busy_poll::{BUSY_POLL_US, MAX_BUSY_POLL_US};
+use pflex_common::net::{Endpoint, Port, PortConfig, resolve_ports};
 use pflex_common::registration::{is_legal_name, quoted};
 use serde::{Deserialize, Serialize};
 
@@ -112,11 +112,11 @@ const fn default_busy_poll_us() -> u64 {
 }
 
 /// Upper limit of the default thread count.
-const MOST_THREADS_UNASKED: usize = 4;
+const MAX_DEFAULT_THREADS: usize = 4;
 /// Upper limit of `data_threads`.
-const MOST_THREADS: usize = 64;
+const MAX_THREADS: usize = 64;
 /// The longest path of a unix socket on Linux.
-const MOST_SOCKET_PATH: usize = 107;
+const MAX_SOCKET_PATH: usize = 107;
 
 /// The validated SDC configuration.
 #[derive(Clone, Debug)]
@@ -164,13 +164,13 @@ pub enum ConfigError {
     #[error("`io_deadline_s` is 0; give at least 1")]
     NoDeadline,
     /// `data_threads` is too large.
-    #[error("`data_threads` is {0}; the maximum is {MOST_THREADS}")]
+    #[error("`data_threads` is {0}; the maximum is {MAX_THREADS}")]
     Threads(usize),
     /// `busy_poll_us` is too large.
-    #[error("`busy_poll_us` is {0}; the maximum is {MOST_BUSY_POLL_US}")]
+    #[error("`busy_poll_us` is {0}; the maximum is {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
     /// The unix socket path is too long.
-    #[error("`nbd_socket` is {0} bytes long; the maximum for a unix socket path is {MOST_SOCKET_PATH}")]
+    #[error("`nbd_socket` is {0} bytes long; the maximum for a unix socket path is {MAX_SOCKET_PATH}")]
     SocketPath(usize),
     /// NBD would be exposed to other hosts without TLS, although `nbd_require_tls` is set.
     #[error(
@@ -207,22 +207,22 @@ impl ConfigFile {
         if self.io_deadline_s == 0 {
             return Err(ConfigError::NoDeadline);
         }
-        if self.data_threads > MOST_THREADS {
+        if self.data_threads > MAX_THREADS {
             return Err(ConfigError::Threads(self.data_threads));
         }
-        if self.busy_poll_us > MOST_BUSY_POLL_US {
+        if self.busy_poll_us > MAX_BUSY_POLL_US {
             return Err(ConfigError::BusyPoll(self.busy_poll_us));
         }
         let path_length = self.nbd_socket.as_ref().map_or(0, |path| path.as_os_str().len());
-        if path_length > MOST_SOCKET_PATH {
+        if path_length > MAX_SOCKET_PATH {
             return Err(ConfigError::SocketPath(path_length));
         }
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let unasked = (processors / 2).clamp(1, MOST_THREADS_UNASKED);
-        let [nbd, control, management] = ports([
-            Written { told: self.nbd, listen: self.listen_nbd },
-            Written { told: self.control, listen: self.listen_control },
-            Written { told: self.management, listen: self.listen_management },
+        let unasked = (processors / 2).clamp(1, MAX_DEFAULT_THREADS);
+        let [nbd, control, management] = resolve_ports([
+            PortConfig { advertised: self.nbd, listen: self.listen_nbd },
+            PortConfig { advertised: self.control, listen: self.listen_control },
+            PortConfig { advertised: self.management, listen: self.listen_management },
         ]);
         let config = SdcConfig {
             name: self.name,
@@ -266,7 +266,10 @@ mod tests {
     #[test]
     fn a_list_of_mdms_and_a_directory_are_enough() {
         let config = file(serde_json::json!({"mdm": ["127.0.0.1:8001"], "data_dir": "/tmp/x"})).validate().unwrap();
-        assert_eq!((config.name.as_str(), config.nbd.told.port(), config.io_deadline.as_secs()), ("sdc1", 8005, 120));
+        assert_eq!(
+            (config.name.as_str(), config.nbd.advertised.port(), config.io_deadline.as_secs()),
+            ("sdc1", 8005, 120)
+        );
         assert!(config.data_threads >= 1);
     }
 
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_key() {
         let wrong = |json| file(json).validate().unwrap_err().to_string();
         assert!(wrong(serde_json::json!({"mdm": [], "data_dir": "x"})).contains("`mdm` is empty"));
         assert!(wrong(serde_json::json!({"mdm": ["h:1"], "data_dir": "x", "name": "a b"})).contains("\"a b\""));

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::keys::Keys;
+use super::keys::WrappingKeys;
 use crate::block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError};
 use crate::cipher::{SECTOR, VolumeCipher};
 use crate::engine::metered::{MeteredBackend, Usage};
@@ -26,7 +26,7 @@ use crate::engine::{Engine, TokenKeeper, VolumeSpec};
 const NAME_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
-struct Mapped {
+struct MappedVolume {
     spec: VolumeSpec,
     info: ExportInfo,
     epoch: VolumeEpoch,
@@ -45,12 +45,12 @@ pub struct MappedVolumes {
     engine: Arc<Engine>,
     keeper: Arc<TokenKeeper>,
     sdc: SdcId,
-    volumes: RwLock<BTreeMap<String, Mapped>>,
+    volumes: RwLock<BTreeMap<String, MappedVolume>>,
     /// The last map applied, used to skip unchanged entries in the next one.
-    followed: Mutex<ClusterMap>,
+    last_map: Mutex<ClusterMap>,
     changes: watch::Sender<u64>,
     /// Unwraps the keys of encrypted volumes.
-    keys: Keys,
+    keys: WrappingKeys,
 }
 
 /// Follows the map until `shutdown`.
@@ -58,7 +58,7 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
     let work = async {
         while watcher.changed().await.is_ok() {
             let map = watcher.borrow_and_update().clone();
-            volumes.follow(map.as_deref());
+            volumes.apply_map(map.as_deref());
         }
     };
     tokio::select! {
@@ -69,13 +69,13 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 
 impl MappedVolumes {
     /// Creates an empty set of volumes.
-    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: Keys) -> Self {
+    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: WrappingKeys) -> Self {
         Self {
             engine,
             keeper,
             sdc,
             volumes: RwLock::default(),
-            followed: Mutex::default(),
+            last_map: Mutex::default(),
             changes: watch::Sender::new(0),
             keys,
         }
@@ -87,9 +87,9 @@ impl MappedVolumes {
     }
 
     /// Applies a map. Routes are updated first, so that a new volume is usable at once.
-    pub fn follow(&self, map: Option<&ClusterMap>) {
+    pub fn apply_map(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
-        let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followed = self.last_map.lock().unwrap_or_else(PoisonError::into_inner);
         // S19: a restored cluster lacks volumes until the SDS catalogs are merged. Keep the exports; their IO waits.
         let keeps_exports = map.recovering && !self.read().is_empty();
         let listed = if keeps_exports { &*followed } else { map };
@@ -106,7 +106,7 @@ impl MappedVolumes {
             self.engine.routes().replace(map.pgs.values().map(AsRef::as_ref), addresses);
         }
 
-        let mut present = self.present(&before, map);
+        let mut present = self.volumes_in(&before, map);
         let known: HashMap<_, _> = self.read().values().map(|old| (old.spec.id, old.clone())).collect();
         for new in present.values_mut() {
             let auth = self.keeper.auth(new.spec.id);
@@ -122,12 +122,12 @@ impl MappedVolumes {
             }
             // A higher epoch invalidates the token (S20), and an old token does not cover a new size or access mode.
             // Request a new token before any IO is refused.
-            let covers = |known: &Mapped| {
+            let covers = |known: &MappedVolume| {
                 let (before, now) = (&known.info, &new.info);
                 known.epoch == new.epoch && (before.size, before.read_only) == (now.size, now.read_only)
             };
             if known.is_some_and(|known| !covers(known)) {
-                drop(auth.want_newer(auth.version()));
+                drop(auth.request_newer(auth.version()));
             }
             // Create the engine volume now, so that it has statistics before it is opened; an open one gets the new
             // name or layout.
@@ -149,15 +149,16 @@ impl MappedVolumes {
             old.ended.cancel();
             // Release throttled requests so that they fail like the others.
             old.usage.throttle.set(Limits::default());
-            self.engine.forget(old.spec.id);
-            self.keeper.forget(old.spec.id);
+            self.engine.remove_volume(old.spec.id);
+            self.keeper.remove_volume(old.spec.id);
         }
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Returns the volumes mapped to this client in `map`, reusing entries that are unchanged since `before`.
-    fn present(&self, before: &ClusterMap, map: &ClusterMap) -> BTreeMap<String, Mapped> {
-        let mapped = |volume: &VolumeInfo| self.mapped(map, volume).map(|mapped| (mapped.spec.name.clone(), mapped));
+    fn volumes_in(&self, before: &ClusterMap, map: &ClusterMap) -> BTreeMap<String, MappedVolume> {
+        let mapped =
+            |volume: &VolumeInfo| self.mapped_volume(map, volume).map(|mapped| (mapped.spec.name.clone(), mapped));
         if !map.pools.is_same(&before.pools) {
             return map.volumes.values().filter_map(|volume| mapped(volume)).collect();
         }
@@ -168,7 +169,7 @@ impl MappedVolumes {
         present
     }
 
-    fn mapped(&self, map: &ClusterMap, volume: &VolumeInfo) -> Option<Mapped> {
+    fn mapped_volume(&self, map: &ClusterMap, volume: &VolumeInfo) -> Option<MappedVolume> {
         let mapping = volume.mapping(self.sdc)?;
         let pool = map.pools.get(&volume.pool)?;
         let layout = Layout { pool: pool.id, pg_count: pool.pg_count, vtree: volume.vtree, layer: volume.layer };
@@ -184,7 +185,7 @@ impl MappedVolumes {
         let (epoch, limits, ended) = (volume.epoch, mapping.limits, CancellationToken::new());
         let usage = self.engine.enter(Usage::new);
         let wrapped_key = Arc::from(volume.wrapped_key.as_slice());
-        Some(Mapped { spec, info, epoch, limits, usage, ended, wrapped_key })
+        Some(MappedVolume { spec, info, epoch, limits, usage, ended, wrapped_key })
     }
 
     /// Returns each volume's throttle and statistics, and whether it is read-only.
@@ -193,7 +194,7 @@ impl MappedVolumes {
         volumes.values().map(|one| (one.spec.id, (Arc::clone(&one.usage), one.info.read_only))).collect()
     }
 
-    pub(super) const fn keys(&self) -> &Keys {
+    pub(super) const fn keys(&self) -> &WrappingKeys {
         &self.keys
     }
 
@@ -211,7 +212,7 @@ impl MappedVolumes {
     }
 
     /// Finds a volume by name. The empty name selects the only volume, if exactly one is mapped.
-    fn find(&self, name: &str) -> Option<Mapped> {
+    fn find(&self, name: &str) -> Option<MappedVolume> {
         let volumes = self.read();
         match name {
             "" if volumes.len() == 1 => volumes.values().next().cloned(),
@@ -220,7 +221,7 @@ impl MappedVolumes {
     }
 
     /// Builds the error for an unknown export. Snapshot details are revealed only if the parent volume is mapped here.
-    fn not_exported(&self, name: &str) -> OpenError {
+    fn unknown_export_error(&self, name: &str) -> OpenError {
         let Some((volume, snapshot)) = name.split_once('@').filter(|(volume, _)| self.read().contains_key(*volume))
         else {
             return OpenError::Unknown { name: name.to_owned() };
@@ -233,11 +234,11 @@ impl MappedVolumes {
     }
 
     fn map(&self) -> ClusterMap {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_map.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the volume's cipher, or `None` if it is unencrypted.
-    async fn cipher(&self, mapped: &Mapped) -> Result<Option<VolumeCipher>, OpenError> {
+    async fn cipher(&self, mapped: &MappedVolume) -> Result<Option<VolumeCipher>, OpenError> {
         if mapped.wrapped_key.is_empty() {
             return Ok(None);
         }
@@ -250,7 +251,7 @@ impl MappedVolumes {
         Ok(Some(VolumeCipher::new(&key)))
     }
 
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<String, Mapped>> {
+    fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<String, MappedVolume>> {
         self.volumes.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -276,14 +277,15 @@ impl Exports for MappedVolumes {
                 }
             }
         };
-        let mapped = tokio::time::timeout(NAME_GRACE, found).await.map_err(|_elapsed| self.not_exported(name))?;
+        let mapped =
+            tokio::time::timeout(NAME_GRACE, found).await.map_err(|_elapsed| self.unknown_export_error(name))?;
         let cipher = self.cipher(&mapped).await?;
         let auth = self.keeper.auth(mapped.spec.id);
         let (id, volume) = (mapped.spec.id, self.engine.volume(mapped.spec, &auth));
         if mapped.ended.is_cancelled() {
             // The volume was unmapped concurrently: remove the state that was just recreated.
-            self.engine.forget(id);
-            self.keeper.forget(id);
+            self.engine.remove_volume(id);
+            self.keeper.remove_volume(id);
             return Err(OpenError::Unknown { name: name.to_owned() });
         }
         let ended = volume.session(&mapped.ended);
@@ -293,7 +295,7 @@ impl Exports for MappedVolumes {
 
     /// Resolves a base snapshot in the export's tree by `id:N`, by its short name within the same volume, or by its
     /// full name.
-    fn base(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
+    fn base_snapshot(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
         let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
         let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);
         let base = match reference::id_of(snapshot) {

@@ -14,7 +14,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The keys of `volume_key_file`. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct WrappingKeys {
     path: Option<PathBuf>,
     loaded: Arc<Mutex<Loaded>>,
 }
@@ -26,14 +26,14 @@ struct Loaded {
     error: Option<String>,
 }
 
-impl Keys {
+impl WrappingKeys {
     pub(super) fn load(path: Option<PathBuf>) -> Result<Self, KeyError> {
         let ring = path.as_deref().map(KeyRing::load).transpose()?.unwrap_or_default();
         Ok(Self { path, loaded: Arc::new(Mutex::new(Loaded { ring, error: None })) })
     }
 
     /// Reloads the file until `shutdown`.
-    pub(super) async fn follow(self, shutdown: Shutdown) {
+    pub(super) async fn reload_periodically(self, shutdown: Shutdown) {
         while self.path.is_some() && shutdown.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL)).await.is_some() {
             shutdown.run_until_cancelled(self.reload()).await;
         }
@@ -98,7 +98,7 @@ mod tests {
             write(digit.repeat(64));
             (digit.repeat(64), ClientKey::load(file.path()).unwrap().new_volume_key().unwrap())
         });
-        let keys = Keys::load(Some(file.path().to_owned())).unwrap();
+        let keys = WrappingKeys::load(Some(file.path().to_owned())).unwrap();
         let opens = || (keys.unwrap(&of_a).is_ok(), keys.unwrap(&of_b).is_ok());
         assert_eq!(opens(), (false, true));
         for (text, expected) in [(format!("{a}\n{b}\n"), (true, true)), (a, (true, false)), ("x".into(), (true, false))]
@@ -109,6 +109,6 @@ mod tests {
         }
         let why = keys.unwrap(&of_b).unwrap_err();
         assert!(is_key_refusal(&why) && why.contains("line 1"), "{why}");
-        assert!(is_key_refusal(&Keys::default().unwrap(&of_a).unwrap_err()));
+        assert!(is_key_refusal(&WrappingKeys::default().unwrap(&of_a).unwrap_err()));
     }
 }

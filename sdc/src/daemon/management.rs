@@ -23,7 +23,7 @@ use tracing::error;
 
 use super::MappedVolumes;
 use super::rates::Rates;
-use super::reach::Missing;
+use super::reach::UnreachableServers;
 use crate::engine::Volume;
 use crate::engine::metered::Usage;
 use crate::metrics;
@@ -37,7 +37,7 @@ pub(super) async fn health() -> (HealthReporter, HealthServer<impl Health>) {
 }
 
 /// Sets the health status to "serving".
-pub(super) async fn serving(reporter: &HealthReporter) {
+pub(super) async fn set_serving(reporter: &HealthReporter) {
     reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;
 }
 
@@ -66,8 +66,8 @@ pub(super) async fn serve(
     shutdown: Shutdown,
 ) {
     let pages = Pages::new({
-        let (resumed, missing) = (Arc::clone(&management.resumed), management.missing.clone());
-        move || wellbeing(resumed.load(Ordering::Relaxed), &missing.borrow())
+        let (resumed, missing) = (Arc::clone(&management.resumed), management.unreachable.clone());
+        move || health_checks(resumed.load(Ordering::Relaxed), &missing.borrow())
     });
     let management = SdcManagementServer::new(management);
     let reflection = tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(DESCRIPTORS);
@@ -84,7 +84,7 @@ pub(super) async fn serve(
 }
 
 /// Builds the `GET /health` result: whether the SDC has registered, and whether every SDS that IO needs is reachable.
-fn wellbeing(resumed: bool, missing: &Missing) -> Wellbeing {
+fn health_checks(resumed: bool, missing: &UnreachableServers) -> Wellbeing {
     let cluster = if resumed {
         "no MDM has answered since the start; running from the cached map and tokens"
     } else {
@@ -108,30 +108,30 @@ pub(super) struct Management {
     pub(super) rates: Rates,
     pub(super) resumed: Arc<AtomicBool>,
     pub(super) started: Instant,
-    pub(super) missing: watch::Receiver<Missing>,
+    pub(super) unreachable: watch::Receiver<UnreachableServers>,
 }
 
 impl Management {
     /// Publishes the same counters as metrics, for as long as the observer is kept.
     pub(super) fn publish(&self) -> Observer {
-        let (volumes, nbd, missing) = (Arc::clone(&self.volumes), self.nbd.clone(), self.missing.clone());
+        let (volumes, nbd, missing) = (Arc::clone(&self.volumes), self.nbd.clone(), self.unreachable.clone());
         observe(move |readings| {
             for volume in volumes.engine().volumes() {
-                metrics::volume(readings, volume.id(), volume.statistics(), volume.writes_in_flight());
+                metrics::publish_volume(readings, volume.id(), volume.statistics(), volume.writes_in_flight());
             }
             for (volume, (usage, _)) in volumes.usage() {
-                metrics::mapping(readings, volume, &usage);
+                metrics::publish_mapping(readings, volume, &usage);
             }
             let unreached = missing.borrow().len();
-            metrics::process(readings, nbd.connections(), unreached);
+            metrics::publish_process(readings, nbd.connections(), unreached);
         })
     }
 
-    fn volume(&self, volume: &Volume, (usage, read_only): &(Arc<Usage>, bool)) -> VolumeStats {
+    fn volume_stats(&self, volume: &Volume, (usage, read_only): &(Arc<Usage>, bool)) -> VolumeStats {
         let (spec, statistics) = (volume.spec(), volume.statistics());
         let counters @ [reads, writes, read_bytes, written_bytes] = statistics.counters();
         let [reads_per_second, writes_per_second, read_bytes_per_second, written_bytes_per_second] =
-            self.rates.of(spec.id, counters, tokio::time::Instant::now());
+            self.rates.per_second(spec.id, counters, tokio::time::Instant::now());
         let stats = VolumeStats {
             volume_id: spec.id.0,
             name: spec.name.clone(),
@@ -156,8 +156,8 @@ impl Management {
                 latency("write", &usage.writes),
                 latency("flush", &usage.flushes),
             ],
-            throttled: throttle.held_back(),
-            throttled_us: throttle.held_back_for().as_micros() as u64,
+            throttled: throttle.delayed(),
+            throttled_us: throttle.total_delay().as_micros() as u64,
             waiting: throttle.waiting() as u64,
             iops_limit: limits.iops,
             bandwidth_limit: limits.bandwidth,
@@ -185,7 +185,7 @@ impl SdcManagement for Management {
         // The engine has a new volume before it is exported, and so before its key is checked.
         let exported = |volume: &Arc<Volume>| {
             let key_error = locked.remove(&volume.id()).unwrap_or_default();
-            Some(VolumeStats { key_error, ..self.volume(volume, usage.get(&volume.id())?) })
+            Some(VolumeStats { key_error, ..self.volume_stats(volume, usage.get(&volume.id())?) })
         };
         let volumes = self.volumes.engine().volumes().iter().filter_map(exported).collect();
         let uptime_ms = self.started.elapsed().as_millis() as u64;

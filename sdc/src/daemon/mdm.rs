@@ -10,9 +10,9 @@ use anyhow::Context as _;
 use pflex_common::clock::{MonotonicTime, wall_ms};
 use pflex_common::host;
 use pflex_common::map;
-use pflex_common::mdm::{MdmClient, MdmError, Patience};
+use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_common::net::Endpoint;
-use pflex_common::registration::{self, RegistrationError, Takeover, reachable_at};
+use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
 use pflex_proto::pb::discovery_client::DiscoveryClient;
@@ -28,16 +28,16 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use super::kept::Keeping;
-use super::reach::{self, Missing};
+use super::kept::CacheWriter;
+use super::reach::{self, UnreachableServers};
 use super::state::State;
 use super::{MappedVolumes, SdcConfig, SdcError};
-use crate::engine::operation_tokens::{Plan, Planned};
-use crate::engine::tokens::{Issued, TokenSource};
+use crate::engine::operation_tokens::{Plan, TokenResult};
+use crate::engine::tokens::{TokenSource, VolumeToken};
 use crate::engine::{Engine, Identity};
 
 /// For one request for tokens: far below the 45 s that tokens have left when it is made (S21).
-const TOKEN_PATIENCE: Patience = Patience::within(Duration::from_secs(5));
+const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 /// Between two health reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval after a failed request.
@@ -64,9 +64,9 @@ impl Addresses {
         management: &TcpListener,
     ) -> Self {
         Self {
-            nbd: nbd.map(|nbd| reachable_at(&config.nbd, nbd).to_string()).unwrap_or_default(),
-            control: reachable_at(&config.control, control),
-            management: reachable_at(&config.management, management),
+            nbd: nbd.map(|nbd| advertised_address(&config.nbd, nbd).to_string()).unwrap_or_default(),
+            control: advertised_address(&config.control, control),
+            management: advertised_address(&config.management, management),
         }
     }
 }
@@ -86,27 +86,27 @@ pub(super) async fn register(
     process: ProcessId,
     addresses: &Addresses,
 ) -> Result<Registered, SdcError> {
-    let request = request(config, state, process, addresses);
+    let request = register_request(config, state, process, addresses);
     let registered = registration::register(client, state.cluster(), state.generation(), request).await;
     let registration::Registered { cluster, reply } =
-        registered.map_err(|error| explain(error, config, state.dir()))?;
+        registered.map_err(|error| registration_error(error, config, state.dir()))?;
     state.set_cluster(cluster)?;
-    state.follow(ClusterGeneration(reply.cluster_generation))?;
-    state.start_above(reply.registrations)?;
+    state.raise_generation(ClusterGeneration(reply.cluster_generation))?;
+    state.raise_boot(reply.registrations)?;
     Ok(Registered { cluster, sdc: SdcId(reply.id) })
 }
 
 /// Probes the MDMs with an identity query until one answers, without registering.
-pub(super) async fn introduce(client: &MdmClient, config: &SdcConfig, state: &State) {
+pub(super) async fn wait_for_mdm(client: &MdmClient, config: &SdcConfig, state: &State) {
     // A refusal also proves that an MDM is up; registration will report it.
-    let _ = registration::register(client, state.cluster(), state.generation(), introduction(config)).await;
+    let _ = registration::register(client, state.cluster(), state.generation(), identity_query(config)).await;
 }
 
 /// Asks until the MDMs answer, and fails if they have no client of this name. Cancel-safe.
-pub(super) async fn check_known(client: &MdmClient, config: &SdcConfig) -> Result<(), SdcError> {
-    let call = |connection| async move { DiscoveryClient::new(connection).register(introduction(config)).await };
+pub(super) async fn check_client_exists(client: &MdmClient, config: &SdcConfig) -> Result<(), SdcError> {
+    let call = |connection| async move { DiscoveryClient::new(connection).register(identity_query(config)).await };
     loop {
-        match client.read(TOKEN_PATIENCE, call).await {
+        match client.read(TOKEN_TIMEOUT, call).await {
             Err(error) if error.reason() == Some(Reason::NotFound) => {
                 let why = format!("the cluster has no client of this name; run `pflex sdc add {}`", config.name);
                 return Err(SdcError::Refused { name: config.name.clone(), why });
@@ -117,7 +117,7 @@ pub(super) async fn check_known(client: &MdmClient, config: &SdcConfig) -> Resul
     }
 }
 
-fn introduction(config: &SdcConfig) -> RegisterRequest {
+fn identity_query(config: &SdcConfig) -> RegisterRequest {
     RegisterRequest {
         kind: ComponentKind::Sdc.into(),
         name: config.name.clone(),
@@ -127,7 +127,7 @@ fn introduction(config: &SdcConfig) -> RegisterRequest {
     }
 }
 
-fn request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Addresses) -> RegisterRequest {
+fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Addresses) -> RegisterRequest {
     RegisterRequest {
         request: None,
         kind: ComponentKind::Sdc.into(),
@@ -154,20 +154,20 @@ fn request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Ad
 /// Re-registers at each new cluster generation, since a restored cluster issues tokens only to clients that have done
 /// so (S19). A process that started without the MDMs (`resumed`) registers immediately. Ends on `shutdown` or a
 /// permanent failure.
-pub(super) struct Registrations {
+pub(super) struct Reregistration {
     pub(super) client: MdmClient,
     pub(super) config: SdcConfig,
     pub(super) state: State,
     pub(super) process: ProcessId,
     pub(super) addresses: Addresses,
     pub(super) engine: Arc<Engine>,
-    pub(super) keeping: Arc<Keeping>,
+    pub(super) cache_writer: Arc<CacheWriter>,
     pub(super) resumed: Arc<AtomicBool>,
 }
 
-impl Registrations {
+impl Reregistration {
     /// Runs the loop, then returns the state so that the caller holds the directory lock until the process ends.
-    pub(super) async fn follow(mut self, mut watcher: map::Watcher, shutdown: Shutdown) -> State {
+    pub(super) async fn run(mut self, mut watcher: map::Watcher, shutdown: Shutdown) -> State {
         loop {
             if !self.resumed.load(Ordering::Relaxed) {
                 let ours = self.state.generation();
@@ -184,8 +184,8 @@ impl Registrations {
             };
             match registered {
                 Ok(_registered) => {
-                    self.engine.raise(self.state.boot());
-                    self.keeping.registered(&self.state);
+                    self.engine.raise_boot(self.state.boot());
+                    self.cache_writer.record_registration(&self.state);
                 }
                 Err(error) => {
                     tracing::error!(error = &error as &dyn std::error::Error, "cannot register again with the MDM");
@@ -200,7 +200,7 @@ impl Registrations {
     }
 }
 
-fn explain(error: RegistrationError, config: &SdcConfig, dir: PathBuf) -> SdcError {
+fn registration_error(error: RegistrationError, config: &SdcConfig, dir: PathBuf) -> SdcError {
     let name = config.name.clone();
     match error {
         RegistrationError::OtherCluster { ours, theirs } => {
@@ -218,19 +218,24 @@ pub(super) struct LeaderTokens {
     client: MdmClient,
     identity: Identity,
     takeover: Takeover,
-    keeping: Arc<Keeping>,
+    cache_writer: Arc<CacheWriter>,
 }
 
 impl LeaderTokens {
     /// Creates a token source that caches issued tokens and signals `takeover` if another process of this SDC
     /// supersedes this one (S9).
-    pub(super) const fn new(client: MdmClient, identity: Identity, takeover: Takeover, keeping: Arc<Keeping>) -> Self {
-        Self { client, identity, takeover, keeping }
+    pub(super) const fn new(
+        client: MdmClient,
+        identity: Identity,
+        takeover: Takeover,
+        cache_writer: Arc<CacheWriter>,
+    ) -> Self {
+        Self { client, identity, takeover, cache_writer }
     }
 }
 
 impl LeaderTokens {
-    async fn ask(&self, volume_ids: Vec<u64>, plans: Vec<IoPlan>) -> anyhow::Result<IssueTokensReply> {
+    async fn request_tokens(&self, volume_ids: Vec<u64>, plans: Vec<IoPlan>) -> anyhow::Result<IssueTokensReply> {
         let call = |connection, id| {
             let (volume_ids, plans) = (volume_ids.clone(), plans.clone());
             let request = IssueTokensRequest {
@@ -243,7 +248,7 @@ impl LeaderTokens {
             };
             async move { TokensClient::new(connection).issue(request).await }
         };
-        let reply = self.client.write(TOKEN_PATIENCE, call).await.inspect_err(|error| {
+        let reply = self.client.write(TOKEN_TIMEOUT, call).await.inspect_err(|error| {
             // The refusal went through the Raft log, so it is authoritative.
             if error.reason() == Some(Reason::StaleEpoch) {
                 self.takeover.declare(error.to_string());
@@ -254,23 +259,23 @@ impl LeaderTokens {
 }
 
 impl TokenSource for LeaderTokens {
-    async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<Issued>> {
+    async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
         let asked = MonotonicTime::now();
-        let reply = self.ask(volumes.iter().map(|volume| volume.0).collect(), Vec::new()).await?;
+        let reply = self.request_tokens(volumes.iter().map(|volume| volume.0).collect(), Vec::new()).await?;
         for refusal in &reply.refused {
             warn!(volume = refusal.volume_id, why = refusal.why, "the MDM refused an IO token for a volume");
         }
         let issued = reply.tokens.into_iter().map(|token| {
             let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
                 .context("the MDM sent a token key that is not 32 bytes long")?;
-            Ok(Issued { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
+            Ok(VolumeToken { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
-        self.keeping.note(&issued, asked);
+        self.cache_writer.record_tokens(&issued, asked);
         Ok(issued)
     }
 
-    async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<Planned>> {
+    async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
         let plan = |plan: &Plan| IoPlan {
             volume_id: plan.volume.0,
             device_id: plan.device.0,
@@ -279,7 +284,7 @@ impl TokenSource for LeaderTokens {
             from_byte: plan.from.0,
             to_byte: plan.to.0,
         };
-        let reply = self.ask(Vec::new(), plans.iter().map(plan).collect()).await?;
+        let reply = self.request_tokens(Vec::new(), plans.iter().map(plan).collect()).await?;
         anyhow::ensure!(
             reply.planned.len() == plans.len(),
             "the MDM returned an unexpected number of per-io tokens ({})",
@@ -294,16 +299,16 @@ impl TokenSource for LeaderTokens {
 }
 
 /// The inputs of the health reporter.
-pub(super) struct Reporting {
+pub(super) struct HealthReportTask {
     pub(super) client: MdmClient,
     pub(super) identity: Identity,
     pub(super) name: String,
     pub(super) volumes: Arc<MappedVolumes>,
-    pub(super) missing: watch::Receiver<Missing>,
+    pub(super) unreachable: watch::Receiver<UnreachableServers>,
     pub(super) map: map::Watcher,
 }
 
-impl Reporting {
+impl HealthReportTask {
     /// Reports health until `shutdown`: periodically, and immediately when the unreachable servers or missing volume
     /// keys change.
     pub(super) async fn run(mut self, shutdown: Shutdown) {
@@ -316,10 +321,10 @@ impl Reporting {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(next) => {}
-                Ok(()) = self.missing.changed() => {}
+                Ok(()) = self.unreachable.changed() => {}
                 () = self.volumes.locked_changed(&locked) => {}
             }
-            let missing = self.missing.borrow_and_update().clone();
+            let missing = self.unreachable.borrow_and_update().clone();
             let before = std::mem::replace(&mut locked, self.volumes.locked());
             for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
                 warn!(%volume, "cannot open a mapped volume: {why}");
@@ -335,7 +340,7 @@ impl Reporting {
                 follows_layers: true,
                 unreached: Vec::new(),
                 map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
-                waiting: waiting(&self.volumes),
+                waiting: waiting_io(&self.volumes),
                 disk: None,
                 volume_keys: Some(pb::VolumeKeyReport {
                     fingerprints: self.volumes.keys().fingerprints(),
@@ -351,9 +356,9 @@ impl Reporting {
             };
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                outcome = self.client.read(Patience::within(REPORT_INTERVAL / 2), call) => {
+                outcome = self.client.read(CallTimeouts::within(REPORT_INTERVAL / 2), call) => {
                     let is_asked = outcome.is_ok();
-                    next = note(outcome);
+                    next = next_report_delay(outcome);
                     promised_ms = if is_asked && next < REPORT_INTERVAL { next.as_millis() as u64 } else { 0 };
                 }
             }
@@ -362,7 +367,7 @@ impl Reporting {
 }
 
 /// Returns the delay until the next report. IO does not depend on reports, so a failure is only logged at debug level.
-fn note(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
+fn next_report_delay(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
     match outcome {
         Ok(reply) if reply.next_ms > 0 => Duration::from_millis(reply.next_ms).min(REPORT_INTERVAL),
         Ok(_) => REPORT_INTERVAL,
@@ -374,7 +379,7 @@ fn note(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
 }
 
 /// The volumes whose IO has waited longest.
-fn waiting(volumes: &MappedVolumes) -> Vec<pb::WaitingIo> {
+fn waiting_io(volumes: &MappedVolumes) -> Vec<pb::WaitingIo> {
     let volumes = volumes.engine().volumes();
     let waiting = volumes.iter().filter_map(|volume| {
         let (waited, why) = volume.statistics().long_wait()?;

@@ -12,21 +12,21 @@ use super::MappedVolumes;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// Number of samples kept. Rates cover the time since the oldest.
-const KEPT: usize = 10;
+const MAX_SAMPLES: usize = 10;
 
 /// Counters of a volume: reads, writes, bytes read, bytes written.
 pub(super) type Counters = [u64; 4];
 
 /// One sample of all volumes' counters.
-type Look = (Instant, HashMap<VolumeId, Counters>);
+type Sample = (Instant, HashMap<VolumeId, Counters>);
 
 /// The recent samples. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rates(Arc<Mutex<VecDeque<Look>>>);
+pub(super) struct Rates(Arc<Mutex<VecDeque<Sample>>>);
 
 impl Rates {
     /// Samples the counters until `shutdown`.
-    pub(super) async fn follow(self, volumes: Arc<MappedVolumes>, shutdown: Shutdown) {
+    pub(super) async fn sample_periodically(self, volumes: Arc<MappedVolumes>, shutdown: Shutdown) {
         let mut period = tokio::time::interval(PERIOD);
         loop {
             tokio::select! {
@@ -35,13 +35,13 @@ impl Rates {
             }
             let volumes = volumes.engine().volumes();
             let seen = volumes.iter().map(|volume| (volume.id(), volume.statistics().counters()));
-            self.look(Instant::now(), seen.collect());
+            self.record_sample(Instant::now(), seen.collect());
         }
     }
 
-    fn look(&self, now: Instant, seen: HashMap<VolumeId, Counters>) {
+    fn record_sample(&self, now: Instant, seen: HashMap<VolumeId, Counters>) {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if looks.len() >= KEPT {
+        if looks.len() >= MAX_SAMPLES {
             looks.pop_front();
         }
         looks.push_back((now, seen));
@@ -49,7 +49,7 @@ impl Rates {
 
     /// Returns a volume's per-second rates given its current counters. A volume absent from the oldest sample starts at
     /// zero.
-    pub(super) fn of(&self, volume: VolumeId, counters: Counters, now: Instant) -> [f64; 4] {
+    pub(super) fn per_second(&self, volume: VolumeId, counters: Counters, now: Instant) -> [f64; 4] {
         let looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((began, seen)) = looks.front() else { return [0.0; 4] };
         let before = seen.get(&volume).copied().unwrap_or_default();
@@ -63,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_those_of_the_last_ten_looks() {
+    fn rates_cover_the_last_ten_samples() {
         let (rates, start, volume) = (Rates::default(), Instant::now(), VolumeId(1));
-        assert_eq!(rates.of(volume, [5; 4], start), [0.0; 4]);
+        assert_eq!(rates.per_second(volume, [5; 4], start), [0.0; 4]);
         for second in 0..30_u64 {
             // 100 a second, and 200 from the 20th on.
             let count = second * 100 + second.saturating_sub(20) * 100;
-            rates.look(start + Duration::from_secs(second), HashMap::from([(volume, [count, 0, count, 1])]));
+            rates.record_sample(start + Duration::from_secs(second), HashMap::from([(volume, [count, 0, count, 1])]));
         }
         let now = start + Duration::from_secs(30);
-        assert_eq!(rates.of(volume, [4_000, 0, 4_000, 1], now), [200.0, 0.0, 200.0, 0.0]);
-        assert_eq!(rates.of(VolumeId(2), [100, 0, 0, 0], now)[0], 10.0, "a new one");
+        assert_eq!(rates.per_second(volume, [4_000, 0, 4_000, 1], now), [200.0, 0.0, 200.0, 0.0]);
+        assert_eq!(rates.per_second(VolumeId(2), [100, 0, 0, 0], now)[0], 10.0, "a new one");
     }
 }

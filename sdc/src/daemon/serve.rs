@@ -12,7 +12,7 @@ use pflex_common::net::{self, TlsContext};
 use pflex_common::registration::Takeover;
 use pflex_common::shutdown::Shutdown;
 use pflex_common::telemetry;
-use pflex_common::tls::{self, Clients};
+use pflex_common::tls::{self, ClientCertificates};
 use pflex_proto::ids::{ProcessId, SdcId};
 use pflex_proto::pb::ComponentKind;
 use tokio::net::{TcpListener, UnixListener};
@@ -22,15 +22,15 @@ use tokio_rustls::rustls::ServerConfig;
 use tracing::{info, warn};
 
 use super::data_plane::DataPlane;
-use super::keys::Keys;
+use super::keys::WrappingKeys;
 use super::mdm::{self, Addresses};
 use super::state::State;
 use super::{Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError, exports, kept, management, rates, reach};
-use crate::engine::{Engine, Identity, Marks, Patience, Routes, TokenKeeper};
+use crate::engine::{Engine, Identity, IoTimeouts, Routes, TokenKeeper, UnflushedMarks};
 use crate::nbd::{NbdServer, ServerLimits};
 
 /// How long running requests may take to finish at shutdown.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an MDM before starting from the cache. Longer than most elections.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
 
@@ -42,13 +42,16 @@ pub(super) async fn serve(
 ) -> Result<(), SdcError> {
     // A child token, because a superseded process shuts itself down.
     let shutdown = shutdown.child_token();
-    telemetry::describe(telemetry::INSTANCE, &config.name);
+    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     // Cancelled when no IO is left, and by every return.
     let idle = Shutdown::new();
     let _at_return = idle.clone().drop_guard();
     let mut state = State::open(&config.data_dir)?;
     let certificates = config.nbd_tls.as_ref().map(|NbdTls { certificates, verify_clients }| {
-        tls::server(certificates, if *verify_clients { Clients::Verified } else { Clients::Anyone })
+        tls::server(
+            certificates,
+            if *verify_clients { ClientCertificates::Required } else { ClientCertificates::NotRequested },
+        )
     });
     let certificates = certificates.transpose()?;
     if config.serves_other_hosts_in_plain_text() {
@@ -57,18 +60,18 @@ pub(super) async fn serve(
             "NBD has no TLS: anyone who can reach its port can use the volumes; set `nbd_tls`"
         );
     }
-    let keys = Keys::load(config.volume_key_file.clone())?;
+    let keys = WrappingKeys::load(config.volume_key_file.clone())?;
     let data = match &embedding {
         Some(embedding) => DataPlane::borrowed(embedding.data.clone()),
         None => DataPlane::start(config.data_threads)?,
     };
-    let Ports { nbd, unix, management, control } = Ports::take(&config, &data, embedding.is_none()).await?;
+    let Ports { nbd, unix, management, control } = Ports::bind(&config, &data, embedding.is_none()).await?;
     pflex_common::startup::announce_listening();
     let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
 
     // Remembers the members: the configured ones may all have been replaced when this process starts again.
     let memory = config.data_dir.join("mdms");
-    let client = MdmClient::with_memory(format!("sdc {}", config.name), config.mdm.clone(), memory, &tls);
+    let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), memory, &tls);
     let (health, health_service) = management::health().await;
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), config.mdm.clone(), &tls);
     let management_task = tokio::spawn(management::serve_health(
@@ -78,12 +81,12 @@ pub(super) async fn serve(
         shutdown.clone(),
     ));
 
-    let (identity, kept) = tokio::select! {
+    let (identity, cache) = tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
-        Err(unknown) = mdm::check_known(&client, &config), if embedding.is_some() => return Err(unknown),
+        Err(unknown) = mdm::check_client_exists(&client, &config), if embedding.is_some() => return Err(unknown),
         known = identify(&client, &config, &mut state, &addresses) => known?,
     };
-    let map = kept.as_ref().map(|kept| kept.map.clone());
+    let map = cache.as_ref().map(|cache| cache.map.clone());
     let mut watcher = map::watch_from(map, client.clone(), ComponentKind::Sdc, identity.sdc.0, idle.clone());
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
@@ -92,33 +95,33 @@ pub(super) async fn serve(
     let keeper = Arc::new(TokenKeeper::default());
     let engine = engine(&config, &tls, identity, &data);
     let volumes = Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, keys.clone()));
-    if let Some(kept) = &kept {
-        kept.tokens().for_each(|token| keeper.resume(token));
+    if let Some(cache) = &cache {
+        cache.tokens().for_each(|token| keeper.resume(token));
     }
-    volumes.follow(watcher.borrow_and_update().as_deref());
+    volumes.apply_map(watcher.borrow_and_update().as_deref());
 
     let takeover = Takeover::default();
-    let resumed = Arc::new(AtomicBool::new(kept.is_some()));
-    let follower = Follower {
+    let resumed = Arc::new(AtomicBool::new(cache.is_some()));
+    let follower = TaskInputs {
         client,
         config: config.clone(),
         identity,
         state,
         addresses,
-        kept,
+        cache,
         resumed: Arc::clone(&resumed),
         watcher,
         keeper,
         volumes: Arc::clone(&volumes),
         takeover: takeover.clone(),
     };
-    let Tasks { generations, missing, mut others } = follower.start(&data, &shutdown, &idle);
+    let Tasks { generations, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
     others.push(management_task);
-    others.push(tokio::spawn(keys.follow(shutdown.clone())));
+    others.push(tokio::spawn(keys.reload_periodically(shutdown.clone())));
 
     let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
     let rates = rates::Rates::default();
-    others.push(tokio::spawn(rates.clone().follow(Arc::clone(&volumes), shutdown.clone())));
+    others.push(tokio::spawn(rates.clone().sample_periodically(Arc::clone(&volumes), shutdown.clone())));
     let told = management::Management {
         volumes: Arc::clone(&volumes),
         nbd: server.clone(),
@@ -126,7 +129,7 @@ pub(super) async fn serve(
         rates,
         resumed,
         started: Instant::now(),
-        missing,
+        unreachable,
     };
     let _published = told.publish();
     others.push(tokio::spawn(management::serve(
@@ -141,7 +144,7 @@ pub(super) async fn serve(
     if let Some(unix) = unix {
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
     }
-    management::serving(&health).await;
+    management::set_serving(&health).await;
     if let Some(embedding) = embedding
         && embedding.ready.send(Arc::clone(&volumes)).is_ok()
     {
@@ -153,14 +156,14 @@ pub(super) async fn serve(
     }
     // All writers have stopped. The next process inherits any writes that cannot be flushed now (S14).
     let engine = Arc::clone(volumes.engine());
-    let settled = data.runtime().spawn(async move { tokio::time::timeout(DRAIN, engine.settle()).await });
+    let settled = data.runtime().spawn(async move { tokio::time::timeout(DRAIN_TIMEOUT, engine.flush_all()).await });
     let _ = settled.await;
     idle.cancel();
     let _locked = generations.await;
     for task in others {
         let _ = task.await;
     }
-    volumes.engine().release();
+    volumes.engine().close_all();
     if let Some(path) = &config.nbd_socket {
         let _ = std::fs::remove_file(path);
     }
@@ -181,7 +184,7 @@ struct Ports {
 }
 
 impl Ports {
-    async fn take(config: &SdcConfig, data: &DataPlane, serves_nbd: bool) -> Result<Self, SdcError> {
+    async fn bind(config: &SdcConfig, data: &DataPlane, serves_nbd: bool) -> Result<Self, SdcError> {
         Ok(Self {
             nbd: if serves_nbd { Some(data.listen(config.nbd.listen.clone()).await?) } else { None },
             unix: config.nbd_socket.clone().map(|path| data.listen_unix(path)).transpose()?,
@@ -198,11 +201,11 @@ async fn identify(
     config: &SdcConfig,
     state: &mut State,
     addresses: &Addresses,
-) -> Result<(Identity, Option<kept::Kept>), SdcError> {
-    let kept = kept_if_nobody_answers(client, config, state).await;
-    let process = kept.as_ref().map_or_else(|| ProcessId(uuid::Uuid::new_v4()), |kept| kept.owner.process);
-    let (cluster, sdc) = match &kept {
-        Some(kept) => (kept.owner.cluster, SdcId(kept.owner.sdc)),
+) -> Result<(Identity, Option<kept::OfflineCache>), SdcError> {
+    let cache = cache_if_no_mdm_answers(client, config, state).await;
+    let process = cache.as_ref().map_or_else(|| ProcessId(uuid::Uuid::new_v4()), |cache| cache.owner.process);
+    let (cluster, sdc) = match &cache {
+        Some(cache) => (cache.owner.cluster, SdcId(cache.owner.sdc)),
         None => {
             // The cache belongs to the process being replaced and must not be used again.
             kept::remove(&config.data_dir);
@@ -210,26 +213,26 @@ async fn identify(
             (registered.cluster, registered.sdc)
         }
     };
-    telemetry::describe(telemetry::CLUSTER, cluster);
+    telemetry::set_attribute(telemetry::CLUSTER, cluster);
     let boot = state.boot();
-    if kept.is_some() {
+    if cache.is_some() {
         client.set_cluster(cluster);
         client.set_generation(state.generation());
         warn!(%sdc, %cluster, boot, nbd = %addresses.nbd, "no MDM answers; starting from the cached map and tokens");
     } else {
         info!(%sdc, %cluster, boot, nbd = %addresses.nbd, "SDC registered");
     }
-    Ok((Identity { cluster, sdc, process, boot }, kept))
+    Ok((Identity { cluster, sdc, process, boot }, cache))
 }
 
 /// Returns the cached state if it is usable and no MDM answers.
-async fn kept_if_nobody_answers(client: &MdmClient, config: &SdcConfig, state: &State) -> Option<kept::Kept> {
-    match kept::Kept::load(state, MonotonicTime::now()) {
-        Ok(kept) => {
-            let answered = tokio::time::timeout(RESUME_AFTER, mdm::introduce(client, config, state)).await.is_ok();
-            (!answered).then_some(kept)
+async fn cache_if_no_mdm_answers(client: &MdmClient, config: &SdcConfig, state: &State) -> Option<kept::OfflineCache> {
+    match kept::OfflineCache::load(state, MonotonicTime::now()) {
+        Ok(cache) => {
+            let answered = tokio::time::timeout(RESUME_AFTER, mdm::wait_for_mdm(client, config, state)).await.is_ok();
+            (!answered).then_some(cache)
         }
-        Err(kept::Unusable::Nothing) => None,
+        Err(kept::CacheError::Missing) => None,
         Err(why) => {
             info!(%why, "cannot use the offline-start cache; this start needs an MDM");
             None
@@ -238,8 +241,10 @@ async fn kept_if_nobody_answers(client: &MdmClient, config: &SdcConfig, state: &
 }
 
 fn engine(config: &SdcConfig, tls: &TlsContext, identity: Identity, data: &DataPlane) -> Arc<Engine> {
-    let patience = Patience { io_deadline: config.io_deadline, full_wait: config.full_wait, ..Patience::default() };
-    data.enter(|| Engine::new(identity, patience, Arc::new(Routes::new(tls)), Marks::in_dir(config.data_dir.clone())))
+    let timeouts = IoTimeouts { io_deadline: config.io_deadline, full_wait: config.full_wait, ..IoTimeouts::default() };
+    data.enter(|| {
+        Engine::new(identity, timeouts, Arc::new(Routes::new(tls)), UnflushedMarks::in_dir(config.data_dir.clone()))
+    })
 }
 
 fn nbd_server(
@@ -249,7 +254,7 @@ fn nbd_server(
     volumes: Arc<MappedVolumes>,
 ) -> NbdServer<MappedVolumes> {
     let limits = ServerLimits {
-        drain_timeout: DRAIN,
+        drain_timeout: DRAIN_TIMEOUT,
         busy_poll: config.busy_poll,
         own_user_only: config.nbd_own_user_only,
         trust_loopback: tls.trusts_loopback(),
@@ -263,13 +268,13 @@ fn nbd_server(
 }
 
 /// The inputs of the background tasks: map watch, token renewal, re-registration and health reports.
-struct Follower {
+struct TaskInputs {
     client: MdmClient,
     config: SdcConfig,
     identity: Identity,
     state: State,
     addresses: Addresses,
-    kept: Option<kept::Kept>,
+    cache: Option<kept::OfflineCache>,
     /// Whether the process started from the cache and has not registered yet.
     resumed: Arc<AtomicBool>,
     watcher: map::Watcher,
@@ -278,23 +283,23 @@ struct Follower {
     takeover: Takeover,
 }
 
-/// The tasks started by a [`Follower`].
+/// The tasks started by a [`TaskInputs`].
 struct Tasks {
     /// Yields the state that holds the data directory's lock.
     generations: JoinHandle<State>,
     /// The servers that this client does not reach.
-    missing: watch::Receiver<reach::Missing>,
+    unreachable: watch::Receiver<reach::UnreachableServers>,
     others: Vec<JoinHandle<()>>,
 }
 
-impl Follower {
+impl TaskInputs {
     /// Starts the tasks. Those needed to drain IO run until `idle`, the others until `shutdown`.
     fn start(self, data: &DataPlane, shutdown: &Shutdown, idle: &Shutdown) -> Tasks {
-        let Self { client, config, identity, state, addresses, kept, resumed, watcher, keeper, volumes, takeover } =
+        let Self { client, config, identity, state, addresses, cache, resumed, watcher, keeper, volumes, takeover } =
             self;
         let Identity { cluster, sdc, process, .. } = identity;
         let owner = kept::Owner::new(&state, cluster, sdc, process);
-        let keeping = kept::Keeping::new(config.data_dir.clone(), owner, kept.as_ref());
+        let cache_writer = kept::CacheWriter::new(config.data_dir.clone(), owner, cache.as_ref());
         let ended = tokio::spawn({
             let (takeover, shutdown) = (takeover.clone(), shutdown.clone());
             async move {
@@ -304,36 +309,40 @@ impl Follower {
                 }
             }
         });
-        let source = mdm::LeaderTokens::new(client.clone(), identity, takeover, Arc::clone(&keeping));
+        let source = mdm::LeaderTokens::new(client.clone(), identity, takeover, Arc::clone(&cache_writer));
         let tokens = data.runtime().spawn({
             let idle = idle.clone();
             async move { keeper.run(source, idle).await }
         });
-        let (missing, unreached) = watch::channel(reach::Missing::default());
-        let reporting = mdm::Reporting {
+        let (missing, unreached) = watch::channel(reach::UnreachableServers::default());
+        let reporting = mdm::HealthReportTask {
             client: client.clone(),
             identity,
             name: config.name.clone(),
             volumes: Arc::clone(&volumes),
-            missing: unreached.clone(),
+            unreachable: unreached.clone(),
             map: watcher.clone(),
         };
-        let registrations = mdm::Registrations {
+        let registrations = mdm::Reregistration {
             client,
             config,
             state,
             process,
             addresses,
             engine: Arc::clone(volumes.engine()),
-            keeping: Arc::clone(&keeping),
+            cache_writer: Arc::clone(&cache_writer),
             resumed,
         };
-        let generations = tokio::spawn(registrations.follow(watcher.clone(), shutdown.clone()));
-        let keeping = tokio::spawn(keeping.run(watcher.clone(), idle.clone()));
+        let generations = tokio::spawn(registrations.run(watcher.clone(), shutdown.clone()));
+        let cache_writer = tokio::spawn(cache_writer.run(watcher.clone(), idle.clone()));
         let reports = tokio::spawn(reporting.run(shutdown.clone()));
         let engine = Arc::clone(volumes.engine());
-        let reaching = tokio::spawn(reach::follow(engine, watcher.clone(), missing, shutdown.clone()));
+        let reaching = tokio::spawn(reach::monitor(engine, watcher.clone(), missing, shutdown.clone()));
         let following = tokio::spawn(exports::follow(volumes, watcher, idle.clone()));
-        Tasks { generations, missing: unreached, others: vec![ended, tokens, keeping, reports, reaching, following] }
+        Tasks {
+            generations,
+            unreachable: unreached,
+            others: vec![ended, tokens, cache_writer, reports, reaching, following],
+        }
     }
 }

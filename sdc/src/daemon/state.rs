@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// The version this code writes, and the only one there is.
 const VERSION: u32 = 1;
 /// Boot counters fit above the 40 bits of an operation id's counter.
-const LAST_BOOT: u64 = (1 << 24) - 1;
+const MAX_BOOT: u64 = (1 << 24) - 1;
 /// Boot numbers reserved per registration. The MDM grants each registration to exactly one process, which uses the
 /// first number; the rest are for restarts in the same directory while no MDM answers. No two processes of one SDC
 /// therefore share a boot number (S7, S9).
@@ -71,7 +71,7 @@ struct Header {
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-struct Stored {
+struct StateFile {
     version: u32,
     cluster: Option<ClusterId>,
     boot: u64,
@@ -84,7 +84,7 @@ struct Stored {
 #[derive(Debug)]
 pub(super) struct State {
     path: PathBuf,
-    stored: Stored,
+    stored: StateFile,
     /// Held as long as the process runs.
     lock: File,
     lock_id: LockId,
@@ -113,9 +113,9 @@ impl State {
         let path = dir.join("sdc.json");
         let mut stored = match durable::read_if_exists(&path)? {
             Some(content) => parse(&path, &content)?,
-            None => Stored { version: VERSION, cluster: None, boot: 0, generation: ClusterGeneration(0) },
+            None => StateFile { version: VERSION, cluster: None, boot: 0, generation: ClusterGeneration(0) },
         };
-        if stored.boot >= LAST_BOOT {
+        if stored.boot >= MAX_BOOT {
             return Err(StateError::Exhausted(dir.to_owned()));
         }
         stored.boot += 1;
@@ -136,9 +136,9 @@ impl State {
 
     /// Raises the boot counter to match the MDM's registration count. A client whose directory was recreated keeps its
     /// id, and must not reuse session generations or operation ids (S7, S9).
-    pub(super) fn start_above(&mut self, registrations: u64) -> Result<(), StateError> {
+    pub(super) fn raise_boot(&mut self, registrations: u64) -> Result<(), StateError> {
         let first = registrations.saturating_mul(STARTS_PER_REGISTRATION);
-        if first >= LAST_BOOT {
+        if first >= MAX_BOOT {
             return Err(StateError::Exhausted(self.dir()));
         }
         if first > self.stored.boot {
@@ -172,7 +172,7 @@ impl State {
     }
 
     /// Persists `generation` if it is newer; older generations are never accepted again (S19).
-    pub(super) fn follow(&mut self, generation: ClusterGeneration) -> Result<(), StateError> {
+    pub(super) fn raise_generation(&mut self, generation: ClusterGeneration) -> Result<(), StateError> {
         if generation > self.stored.generation {
             self.stored.generation = generation;
             self.save()?;
@@ -197,7 +197,7 @@ impl Drop for State {
     }
 }
 
-fn parse(path: &Path, content: &[u8]) -> Result<Stored, StateError> {
+fn parse(path: &Path, content: &[u8]) -> Result<StateFile, StateError> {
     let damaged = |source| StateError::Damaged { path: path.to_owned(), source };
     // The version first: a newer file may have any other fields.
     let Header { version } = serde_json::from_slice(content).map_err(damaged)?;
@@ -215,15 +215,15 @@ mod tests {
     fn a_client_whose_directory_was_lost_starts_above_what_the_mdm_counted() {
         let dir = tempfile::tempdir().unwrap();
         let mut state = State::open(dir.path()).unwrap();
-        state.start_above(9).unwrap();
+        state.raise_boot(9).unwrap();
         assert_eq!((state.boot(), state.registrations()), (144, 9));
-        state.start_above(4).unwrap();
+        state.raise_boot(4).unwrap();
         drop(state);
         let mut again = State::open(dir.path()).unwrap();
         assert_eq!(again.boot(), 145, "and that is on disk");
-        again.start_above(9).unwrap();
+        again.raise_boot(9).unwrap();
         assert_eq!(again.boot(), 145, "the same process, not counted again, keeps the number of this start");
-        assert!(matches!(again.start_above(1 << 20), Err(StateError::Exhausted(_))));
+        assert!(matches!(again.raise_boot(1 << 20), Err(StateError::Exhausted(_))));
     }
 
     #[test]
@@ -236,8 +236,8 @@ mod tests {
         }
         let mut state = State::open(dir.path()).unwrap();
         assert_eq!(state.cluster(), Some(ClusterId::from_bytes([3; 16])));
-        state.follow(ClusterGeneration(7)).unwrap();
-        state.follow(ClusterGeneration(5)).unwrap();
+        state.raise_generation(ClusterGeneration(7)).unwrap();
+        state.raise_generation(ClusterGeneration(5)).unwrap();
         drop(state);
         assert_eq!(State::open(dir.path()).unwrap().generation(), ClusterGeneration(7), "never an older one again");
     }

@@ -37,7 +37,7 @@ impl OperationIds {
         self.next.fetch_max((boot << COUNTER_BITS) + 1, Ordering::Relaxed);
     }
 
-    fn take(&self, count: usize) -> OperationId {
+    fn allocate(&self, count: usize) -> OperationId {
         OperationId(self.next.fetch_add(count as u64, Ordering::Relaxed))
     }
 }
@@ -46,23 +46,23 @@ impl OperationIds {
 struct Entry {
     range: ByteRange,
     /// Wakes the write; set while an earlier overlapping write blocks it.
-    turn: Option<oneshot::Sender<()>>,
+    wake: Option<oneshot::Sender<()>>,
     /// Whether the ids assigned on entry may still be sent, and therefore pin the low-water mark.
-    holds_its_ids: bool,
+    holds_ids: bool,
 }
 
 #[derive(Debug, Default)]
-struct Books {
+struct TrackerState {
     /// The writes in flight, keyed by the first operation id assigned on entry.
     entries: BTreeMap<OperationId, Entry>,
     /// The first replacement id of each write that released its original ids and has resumed.
-    later: BTreeSet<OperationId>,
+    reissued: BTreeSet<OperationId>,
 }
 
 /// The range lock and operation id table of one volume's writes.
 #[derive(Debug, Default)]
-pub struct Ledger {
-    books: Mutex<Books>,
+pub struct WriteTracker {
+    state: Mutex<TrackerState>,
 }
 
 /// The result of entering a write in the ledger.
@@ -70,34 +70,34 @@ pub struct Ledger {
 pub struct Admission {
     /// The operation id of the write's first part; the other parts are numbered consecutively.
     pub first: OperationId,
-    /// Resolves when the write may run, under [new ids](Ledger::go_on). `None` if it may run immediately.
-    pub turn: Option<oneshot::Receiver<()>>,
+    /// Resolves when the write may run, under [new ids](WriteTracker::reissue_ids). `None` if it may run immediately.
+    pub unblocked: Option<oneshot::Receiver<()>>,
 }
 
-impl Ledger {
+impl WriteTracker {
     /// Enters a write of `parts` parts.
     pub fn enter(&self, range: ByteRange, parts: usize, ids: &OperationIds) -> Admission {
-        let entries = &mut self.books().entries;
+        let entries = &mut self.state().entries;
         // Allocated under the lock, so that ids increase in order of entry.
-        let first = ids.take(parts);
+        let first = ids.allocate(parts);
         let blocked = entries.values().any(|earlier| overlap(earlier.range, range));
         let (sender, receiver) = if blocked { Some(oneshot::channel()).unzip() } else { (None, None) };
-        entries.insert(first, Entry { range, turn: sender, holds_its_ids: !blocked });
-        Admission { first, turn: receiver }
+        entries.insert(first, Entry { range, wake: sender, holds_ids: !blocked });
+        Admission { first, unblocked: receiver }
     }
 
     /// Removes a write, and wakes the writes that no other write blocks.
     pub fn leave(&self, first: OperationId) {
-        let entries = &mut self.books().entries;
+        let entries = &mut self.state().entries;
         let Some(gone) = entries.remove(&first) else { return };
         let waiting: Vec<_> = entries
             .range(first..)
-            .filter(|(_, entry)| entry.turn.is_some() && overlap(entry.range, gone.range))
+            .filter(|(_, entry)| entry.wake.is_some() && overlap(entry.range, gone.range))
             .map(|(id, entry)| (*id, entry.range))
             .collect();
         for (id, range) in waiting {
             let free = !entries.range(..id).any(|(_, earlier)| overlap(earlier.range, range));
-            if free && let Some(turn) = entries.get_mut(&id).and_then(|entry| entry.turn.take()) {
+            if free && let Some(turn) = entries.get_mut(&id).and_then(|entry| entry.wake.take()) {
                 // A waiter that has timed out or was cancelled removes its own entry.
                 let _ = turn.send(());
             }
@@ -105,33 +105,33 @@ impl Ledger {
     }
 
     /// Allocates `parts` new ids for a write that released its previous ones, and returns the first.
-    pub fn go_on(&self, parts: usize, ids: &OperationIds) -> OperationId {
-        let mut books = self.books();
-        let first = ids.take(parts);
-        books.later.insert(first);
+    pub fn reissue_ids(&self, parts: usize, ids: &OperationIds) -> OperationId {
+        let mut tracker_state = self.state();
+        let first = ids.allocate(parts);
+        tracker_state.reissued.insert(first);
         first
     }
 
-    /// Releases the ids starting at `first`, from `enter` or `go_on`: no further request will use them.
-    pub fn give_up(&self, first: OperationId) {
-        let mut books = self.books();
-        if !books.later.remove(&first)
-            && let Some(entry) = books.entries.get_mut(&first)
+    /// Releases the ids starting at `first`, from `enter` or `reissue_ids`: no further request will use them.
+    pub fn release_ids(&self, first: OperationId) {
+        let mut tracker_state = self.state();
+        if !tracker_state.reissued.remove(&first)
+            && let Some(entry) = tracker_state.entries.get_mut(&first)
         {
-            entry.holds_its_ids = false;
+            entry.holds_ids = false;
         }
     }
 
     /// Returns the id below which every operation is finished, or `None` if no write holds ids.
     pub fn low_water(&self) -> Option<OperationId> {
-        let books = self.books();
-        let oldest = books.entries.iter().find(|(_, entry)| entry.holds_its_ids).map(|(first, _)| *first);
-        oldest.into_iter().chain(books.later.first().copied()).min()
+        let tracker_state = self.state();
+        let oldest = tracker_state.entries.iter().find(|(_, entry)| entry.holds_ids).map(|(first, _)| *first);
+        oldest.into_iter().chain(tracker_state.reissued.first().copied()).min()
     }
 
     /// Returns the number of writes in the ledger, running or blocked.
     pub fn len(&self) -> usize {
-        self.books().entries.len()
+        self.state().entries.len()
     }
 
     /// Whether the ledger has no writes.
@@ -139,8 +139,8 @@ impl Ledger {
         self.len() == 0
     }
 
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().expect("no holder panics")
+    fn state(&self) -> MutexGuard<'_, TrackerState> {
+        self.state.lock().expect("no holder panics")
     }
 }
 
@@ -155,67 +155,67 @@ mod tests {
     use super::*;
 
     fn may_run(admission: &mut Admission) -> bool {
-        admission.turn.as_mut().is_none_or(|turn| turn.try_recv().is_ok())
+        admission.unblocked.as_mut().is_none_or(|turn| turn.try_recv().is_ok())
     }
 
     #[test]
     fn overlapping_writes_run_in_the_order_of_entering() {
-        let (ledger, ids) = (Ledger::default(), OperationIds::new(1));
-        let enter = |offset, length| ledger.enter(ByteRange::new(offset, length), 1, &ids);
+        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+        let enter = |offset, length| write_tracker.enter(ByteRange::new(offset, length), 1, &ids);
         let (mut a, mut b, mut c, mut apart) = (enter(0, 10), enter(5, 10), enter(12, 2), enter(20, 1));
         assert!(may_run(&mut a) && may_run(&mut apart) && !may_run(&mut b) && !may_run(&mut c));
-        ledger.leave(a.first);
+        write_tracker.leave(a.first);
         assert!(may_run(&mut b), "its only obstacle is gone");
         assert!(!may_run(&mut c), "it overlaps one that entered before and runs");
-        ledger.leave(b.first);
+        write_tracker.leave(b.first);
         assert!(may_run(&mut c));
     }
 
     #[test]
-    fn one_that_gives_up_waiting_frees_those_behind_it() {
-        let (ledger, ids) = (Ledger::default(), OperationIds::new(1));
-        let a = ledger.enter(ByteRange::new(0, 10), 1, &ids);
-        let b = ledger.enter(ByteRange::new(5, 10), 1, &ids);
-        let mut c = ledger.enter(ByteRange::new(12, 2), 1, &ids);
-        ledger.leave(b.first);
+    fn a_cancelled_waiter_unblocks_later_writes() {
+        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+        let a = write_tracker.enter(ByteRange::new(0, 10), 1, &ids);
+        let b = write_tracker.enter(ByteRange::new(5, 10), 1, &ids);
+        let mut c = write_tracker.enter(ByteRange::new(12, 2), 1, &ids);
+        write_tracker.leave(b.first);
         assert!(may_run(&mut c));
-        ledger.leave(a.first);
-        ledger.leave(c.first);
-        assert!(ledger.is_empty());
+        write_tracker.leave(a.first);
+        write_tracker.leave(c.first);
+        assert!(write_tracker.is_empty());
     }
 
     #[test]
-    fn the_low_water_mark_is_the_oldest_write_under_way() {
-        let (ledger, ids) = (Ledger::default(), OperationIds::new(3));
-        assert_eq!(ledger.low_water(), None);
-        let a = ledger.enter(ByteRange::new(0, 1), 5, &ids);
-        let b = ledger.enter(ByteRange::new(9, 1), 1, &ids);
+    fn the_low_water_mark_is_the_oldest_write_in_flight() {
+        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(3));
+        assert_eq!(write_tracker.low_water(), None);
+        let a = write_tracker.enter(ByteRange::new(0, 1), 5, &ids);
+        let b = write_tracker.enter(ByteRange::new(9, 1), 1, &ids);
         assert_eq!((a.first.0, b.first.0), ((3 << 40) + 1, (3 << 40) + 6));
-        ledger.leave(b.first);
-        assert_eq!(ledger.low_water(), Some(a.first));
-        ledger.leave(a.first);
-        assert_eq!(ledger.low_water(), None);
+        write_tracker.leave(b.first);
+        assert_eq!(write_tracker.low_water(), Some(a.first));
+        write_tracker.leave(a.first);
+        assert_eq!(write_tracker.low_water(), None);
     }
 
     #[test]
-    fn who_waits_does_not_hold_the_low_water_mark() {
-        let (ledger, ids) = (Ledger::default(), OperationIds::new(1));
-        let enter = |offset, parts| ledger.enter(ByteRange::new(offset, 10), parts, &ids);
+    fn a_waiting_write_does_not_pin_the_low_water_mark() {
+        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+        let enter = |offset, parts| write_tracker.enter(ByteRange::new(offset, 10), parts, &ids);
         let (full, behind, other) = (enter(0, 1), enter(5, 2), enter(20, 1));
-        assert_eq!(ledger.low_water(), Some(full.first));
-        ledger.give_up(full.first);
-        assert_eq!(ledger.low_water(), Some(other.first), "one waits for room, and one for that one");
-        let again = ledger.go_on(1, &ids);
-        ledger.leave(other.first);
-        assert_eq!(ledger.low_water(), Some(again));
-        assert_eq!(ledger.len(), 2, "both are still in the order");
-        ledger.give_up(again);
-        ledger.leave(full.first);
-        let turn = ledger.go_on(2, &ids);
-        assert!(turn > again && ledger.low_water() == Some(turn));
-        ledger.give_up(turn);
-        ledger.leave(behind.first);
-        assert_eq!((ledger.low_water(), ledger.is_empty()), (None, true));
+        assert_eq!(write_tracker.low_water(), Some(full.first));
+        write_tracker.release_ids(full.first);
+        assert_eq!(write_tracker.low_water(), Some(other.first), "one waits for room, and one for that one");
+        let again = write_tracker.reissue_ids(1, &ids);
+        write_tracker.leave(other.first);
+        assert_eq!(write_tracker.low_water(), Some(again));
+        assert_eq!(write_tracker.len(), 2, "both are still in the order");
+        write_tracker.release_ids(again);
+        write_tracker.leave(full.first);
+        let turn = write_tracker.reissue_ids(2, &ids);
+        assert!(turn > again && write_tracker.low_water() == Some(turn));
+        write_tracker.release_ids(turn);
+        write_tracker.leave(behind.first);
+        assert_eq!((write_tracker.low_water(), write_tracker.is_empty()), (None, true));
     }
 
     proptest! {
@@ -225,7 +225,7 @@ mod tests {
         fn no_two_overlapping_writes_run_and_all_get_their_turn(
             script in proptest::collection::vec((0u64..40, 1u64..10, any::<bool>(), any::<prop::sample::Index>()), 1..60),
         ) {
-            let (ledger, ids) = (Ledger::default(), OperationIds::new(1));
+            let (ledger, ids) = (WriteTracker::default(), OperationIds::new(1));
             let mut inside: Vec<(ByteRange, Admission, bool)> = Vec::new();
             let mut steps: Vec<_> = script.into_iter().map(Some).collect();
             loop {

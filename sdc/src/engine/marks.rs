@@ -22,10 +22,10 @@ use tracing::error;
 const VERSION: u32 = 1;
 
 /// For each PG, the volatility id under which its writes were acknowledged.
-pub(super) type Memories = BTreeMap<PgId, VolatilityId>;
+pub(super) type VolatilityIds = BTreeMap<PgId, VolatilityId>;
 
 #[derive(Debug, Deserialize, Serialize)]
-struct Stored {
+struct MarksFile {
     version: u32,
     /// The kernel's boot id when the file was written.
     boot: String,
@@ -34,42 +34,42 @@ struct Stored {
 
 /// On-disk store of marks: the PGs and volatility ids under which a volume may have unflushed writes.
 #[derive(Clone, Debug)]
-pub struct Marks {
+pub struct UnflushedMarks {
     /// The directory and the kernel's boot id. `None` disables persistence.
-    place: Option<(PathBuf, String)>,
+    location: Option<(PathBuf, String)>,
 }
 
-impl Marks {
+impl UnflushedMarks {
     /// Creates a store that keeps its files in `dir`.
     pub fn in_dir(dir: PathBuf) -> Self {
         // If the boot id is unreadable, all boots look the same and marks are kept, which is the safe side.
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Self { place: Some((dir, boot.trim().to_owned())) }
+        Self { location: Some((dir, boot.trim().to_owned())) }
     }
 
     /// Creates a store that persists nothing.
-    pub const fn forgotten() -> Self {
-        Self { place: None }
+    pub const fn disabled() -> Self {
+        Self { location: None }
     }
 
     /// Loads the marks that an earlier process left for the volume since the host last booted.
     ///
     /// # Errors
     /// If the file is unreadable, corrupt or of an unknown version.
-    pub(super) fn load(&self, volume: VolumeId) -> Result<Memories, String> {
-        let Some((path, boot)) = self.path(volume) else { return Ok(Memories::new()) };
+    pub(super) fn load(&self, volume: VolumeId) -> Result<VolatilityIds, String> {
+        let Some((path, boot)) = self.path(volume) else { return Ok(VolatilityIds::new()) };
         let Some(content) = durable::read_if_exists(&path).map_err(|error| error.to_string())? else {
-            return Ok(Memories::new());
+            return Ok(VolatilityIds::new());
         };
-        let stored: Stored =
+        let stored: MarksFile =
             serde_json::from_slice(&content).map_err(|error| format!("{}: {error}", path.display()))?;
         match stored {
-            Stored { version, .. } if version != VERSION => Err(format!(
+            MarksFile { version, .. } if version != VERSION => Err(format!(
                 "{} has format version {version}, but this release supports only {VERSION}",
                 path.display()
             )),
-            Stored { boot: of, .. } if of != *boot => Ok(Memories::new()),
-            Stored { groups, .. } => Ok(groups.into_iter().collect()),
+            MarksFile { boot: of, .. } if of != *boot => Ok(VolatilityIds::new()),
+            MarksFile { groups, .. } => Ok(groups.into_iter().collect()),
         }
     }
 
@@ -77,10 +77,10 @@ impl Marks {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(super) fn save(&self, volume: VolumeId, groups: &Memories) -> Result<(), String> {
+    pub(super) fn save(&self, volume: VolumeId, groups: &VolatilityIds) -> Result<(), String> {
         let Some((path, boot)) = self.path(volume) else { return Ok(()) };
         let groups = groups.iter().map(|(pg, memory)| (*pg, *memory)).collect();
-        let stored = Stored { version: VERSION, boot: boot.to_owned(), groups };
+        let stored = MarksFile { version: VERSION, boot: boot.to_owned(), groups };
         let content = serde_json::to_vec(&stored).expect("plain data serializes as JSON");
         durable::replace(&path, &content).map_err(|error| error.to_string())
     }
@@ -97,7 +97,7 @@ impl Marks {
     }
 
     fn path(&self, volume: VolumeId) -> Option<(PathBuf, &str)> {
-        let (dir, boot) = self.place.as_ref()?;
+        let (dir, boot) = self.location.as_ref()?;
         Some((dir.join(format!("unflushed-{}.json", volume.0)), boot))
     }
 }
@@ -108,26 +108,26 @@ mod tests {
 
     use super::*;
 
-    fn memories(ids: &[(u32, u64)]) -> Memories {
+    fn volatility_ids(ids: &[(u32, u64)]) -> VolatilityIds {
         ids.iter().map(|(index, id)| (PgId { pool: PoolId(1), index: PgIndex(*index) }, VolatilityId(*id))).collect()
     }
 
     #[test]
-    fn marks_outlive_the_process_and_not_the_boot() {
+    fn marks_survive_a_restart_but_not_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
-        let (marks, volume) = (Marks::in_dir(dir.path().to_owned()), VolumeId(7));
-        assert_eq!(marks.load(volume), Ok(Memories::new()));
-        marks.save(volume, &memories(&[(1, 4), (2, 9)])).unwrap();
-        assert_eq!(Marks::in_dir(dir.path().to_owned()).load(volume), Ok(memories(&[(1, 4), (2, 9)])));
-        assert_eq!(marks.load(VolumeId(8)), Ok(Memories::new()), "of another volume");
+        let (marks, volume) = (UnflushedMarks::in_dir(dir.path().to_owned()), VolumeId(7));
+        assert_eq!(marks.load(volume), Ok(VolatilityIds::new()));
+        marks.save(volume, &volatility_ids(&[(1, 4), (2, 9)])).unwrap();
+        assert_eq!(UnflushedMarks::in_dir(dir.path().to_owned()).load(volume), Ok(volatility_ids(&[(1, 4), (2, 9)])));
+        assert_eq!(marks.load(VolumeId(8)), Ok(VolatilityIds::new()), "of another volume");
 
-        let later = Marks { place: Some((dir.path().to_owned(), "another boot".into())) };
-        assert_eq!(later.load(volume), Ok(Memories::new()));
+        let later = UnflushedMarks { location: Some((dir.path().to_owned(), "another boot".into())) };
+        assert_eq!(later.load(volume), Ok(VolatilityIds::new()));
 
         std::fs::write(dir.path().join("unflushed-7.json"), "{").unwrap();
         assert!(marks.load(volume).is_err(), "damaged is not the same as none");
         marks.remove(volume);
         marks.remove(volume);
-        assert_eq!(marks.load(volume), Ok(Memories::new()));
+        assert_eq!(marks.load(volume), Ok(VolatilityIds::new()));
     }
 }

@@ -13,13 +13,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use pflex_common::histogram::Histogram;
-use pflex_common::telemetry::trace::{self, Context, Started};
+use pflex_common::telemetry::trace::{self, ActiveSpan, Context};
 use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
 use tokio_util::sync::CancellationToken;
 
 use super::limits::Throttle;
 use super::limits::queue::{Cost, Lane};
-use super::volume::{Gate, Volume, VolumeBackend};
+use super::volume::{AdmissionControl, Volume, VolumeBackend};
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, ZeroOptions};
 use crate::cipher::VolumeCipher;
 
@@ -53,29 +53,29 @@ impl Usage {
 
 /// One connection's lane in the throttle of a mapping.
 #[derive(Debug)]
-struct Limited {
+struct ThrottleLane {
     throttle: Arc<Throttle>,
     lane: Lane,
-    gone: CancellationToken,
+    disconnected: CancellationToken,
 }
 
-impl Gate for Limited {
-    async fn pass(&self, bytes: u64) -> Result<(), IoError> {
-        let pass = self.throttle.pass(self.lane, Cost { operations: 1, bytes });
-        self.gone.run_until_cancelled(pass).await.ok_or(IoError::ShuttingDown)
+impl AdmissionControl for ThrottleLane {
+    async fn admit(&self, bytes: u64) -> Result<(), IoError> {
+        let pass = self.throttle.admit(self.lane, Cost { operations: 1, bytes });
+        self.disconnected.run_until_cancelled(pass).await.ok_or(IoError::ShuttingDown)
     }
 }
 
-impl Drop for Limited {
+impl Drop for ThrottleLane {
     fn drop(&mut self) {
-        self.throttle.leave(self.lane);
+        self.throttle.close_lane(self.lane);
     }
 }
 
 /// One connection's [`BlockBackend`] for a volume, with throttling, metrics, tracing and encryption.
 #[derive(Debug)]
 pub struct MeteredBackend {
-    volume: VolumeBackend<Limited>,
+    volume: VolumeBackend<ThrottleLane>,
     usage: Arc<Usage>,
     /// Set if the volume is encrypted.
     cipher: Option<VolumeCipher>,
@@ -89,7 +89,7 @@ impl Drop for MeteredBackend {
 
 /// Maximum bytes in flight per connection of a throttled mapping: delayed requests hold memory that other mappings
 /// need.
-const LIMITED_ROOM: usize = 4 << 20;
+const THROTTLED_MAX_BYTES: usize = 4 << 20;
 
 impl MeteredBackend {
     /// Creates the backend for a new connection. `session` comes from [`Volume::session`].
@@ -99,15 +99,15 @@ impl MeteredBackend {
         usage: Arc<Usage>,
         cipher: Option<VolumeCipher>,
     ) -> Self {
-        let (throttle, lane) = (Arc::clone(&usage.throttle), usage.throttle.lane());
-        let gate = Limited { throttle, lane, gone: CancellationToken::new() };
+        let (throttle, lane) = (Arc::clone(&usage.throttle), usage.throttle.open_lane());
+        let gate = ThrottleLane { throttle, lane, disconnected: CancellationToken::new() };
         usage.connections.fetch_add(1, Ordering::Relaxed);
         Self { volume: VolumeBackend::new(volume, session, gate), usage, cipher }
     }
 
     /// Rejects a range that is not sector-aligned, if the volume is encrypted.
-    fn check(&self, range: ByteRange) -> Result<(), IoError> {
-        self.cipher.as_ref().map_or(Ok(()), |cipher| cipher.check(range))
+    fn check_alignment(&self, range: ByteRange) -> Result<(), IoError> {
+        self.cipher.as_ref().map_or(Ok(()), |cipher| cipher.check_alignment(range))
     }
 
     /// Times and traces a request. Takes a closure, because a future argument would be stored twice and copied per
@@ -120,10 +120,10 @@ impl MeteredBackend {
         request: impl FnOnce() -> F,
     ) -> Result<T, IoError> {
         let began = Instant::now();
-        let span = trace::is_on().then(|| Started::server_since(None, began));
+        let span = trace::is_enabled().then(|| ActiveSpan::server_since(None, began));
         let statistics = self.volume.volume().statistics();
         let _in_flight = statistics.requests.enter(began);
-        let outcome = Context::scope_of(span.as_ref().map(Started::context), request()).await;
+        let outcome = Context::scope_optional(span.as_ref().map(ActiveSpan::context), request()).await;
         let took = began.elapsed();
         all.record(took);
         statistics.longest_stall_us.fetch_max(took.as_micros() as u64, Ordering::Relaxed);
@@ -140,22 +140,22 @@ impl MeteredBackend {
 
 impl BlockBackend for MeteredBackend {
     fn hang_up(&self) {
-        self.volume.gate().gone.cancel();
+        self.volume.gate().disconnected.cancel();
     }
 
-    fn room(&self) -> usize {
-        if self.usage.throttle.is_limited() { LIMITED_ROOM } else { usize::MAX }
+    fn max_bytes_in_flight(&self) -> usize {
+        if self.usage.throttle.is_limited() { THROTTLED_MAX_BYTES } else { usize::MAX }
     }
 
     fn waiting_for_space(&self) -> usize {
-        self.volume.volume().waiting_for_room()
+        self.volume.volume().bytes_waiting_for_space()
     }
 
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
-        self.check(range)?;
+        self.check_alignment(range)?;
         let stored = self.timed("nbd read", range, &self.usage.reads, || self.volume.read(range)).await?;
         Ok(match &self.cipher {
-            Some(cipher) => cipher.open(range.offset, stored),
+            Some(cipher) => cipher.decrypt(range.offset, stored),
             None => stored,
         })
     }
@@ -163,7 +163,7 @@ impl BlockBackend for MeteredBackend {
     async fn write(&self, offset: ByteOffset, data: Bytes, durability: Durability) -> Result<(), IoError> {
         let range = ByteRange { offset, length: ByteCount(data.len() as u64) };
         let data = match &self.cipher {
-            Some(cipher) => cipher.seal(offset, data)?,
+            Some(cipher) => cipher.encrypt(offset, data)?,
             None => data,
         };
         self.timed("nbd write", range, &self.usage.writes, || self.volume.write(offset, data, durability)).await
@@ -175,12 +175,12 @@ impl BlockBackend for MeteredBackend {
     }
 
     async fn trim(&self, range: ByteRange, durability: Durability) -> Result<(), IoError> {
-        self.check(range)?;
+        self.check_alignment(range)?;
         self.timed("nbd trim", range, &self.usage.writes, || self.volume.trim(range, durability)).await
     }
 
     async fn write_zeroes(&self, range: ByteRange, options: ZeroOptions) -> Result<(), IoError> {
-        self.check(range)?;
+        self.check_alignment(range)?;
         self.timed("nbd zero", range, &self.usage.writes, || self.volume.write_zeroes(range, options)).await
     }
 
@@ -188,11 +188,11 @@ impl BlockBackend for MeteredBackend {
         self.volume.cache(range).await
     }
 
-    async fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
-        self.volume.extents(range, most).await
+    async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        self.volume.extents(range, max).await
     }
 
-    async fn changes(&self, since: VolumeId, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
-        self.volume.volume().changes(since, range, most).await
+    async fn changes(&self, since: VolumeId, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        self.volume.volume().changes(since, range, max).await
     }
 }

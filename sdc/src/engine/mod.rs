@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
 
-pub use marks::Marks;
+pub use marks::UnflushedMarks;
 pub use routes::Routes;
 pub use tokens::{TokenKeeper, TokenSource, VolumeAuth};
 pub use volume::{Volume, VolumeSpec};
@@ -55,7 +55,7 @@ pub struct Identity {
 
 /// The engine's timeouts.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct IoTimeouts {
     /// An IO that has not completed within this time fails with EIO.
     pub io_deadline: Duration,
     /// A write to a full pool is retried for this long, then fails with ENOSPC.
@@ -67,7 +67,7 @@ pub struct Patience {
     pub connect_timeout: Duration,
 }
 
-impl Default for Patience {
+impl Default for IoTimeouts {
     fn default() -> Self {
         Self {
             io_deadline: Duration::from_secs(120),
@@ -102,13 +102,13 @@ impl Generations {
 #[derive(Debug)]
 pub struct Engine {
     identity: Identity,
-    patience: Patience,
+    timeouts: IoTimeouts,
     routes: Arc<Routes>,
     generations: Arc<Generations>,
     operations: ledger::OperationIds,
-    marks: Marks,
+    marks: UnflushedMarks,
     links: RwLock<HashMap<DeviceId, link::Link>>,
-    waits: Arc<waits::Waits>,
+    stalls: Arc<waits::IoStalls>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -116,16 +116,16 @@ pub struct Engine {
 impl Engine {
     /// Creates an engine whose tasks run on the current tokio runtime. `marks` persists which PGs have unflushed
     /// writes.
-    pub fn new(identity: Identity, patience: Patience, routes: Arc<Routes>, marks: Marks) -> Arc<Self> {
+    pub fn new(identity: Identity, timeouts: IoTimeouts, routes: Arc<Routes>, marks: UnflushedMarks) -> Arc<Self> {
         Arc::new(Self {
             identity,
-            patience,
+            timeouts,
             routes,
             generations: Arc::new(Generations::new(identity)),
             operations: ledger::OperationIds::new(identity.boot),
             marks,
             links: RwLock::default(),
-            waits: Arc::default(),
+            stalls: Arc::default(),
             volumes: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
         })
@@ -134,7 +134,7 @@ impl Engine {
     /// Raises the boot counter used for new session generations and operation ids. Called when a process that started
     /// without the MDMs has registered, so that it outranks any process that registered in between. Requests in flight
     /// keep their numbers.
-    pub fn raise(&self, boot: u64) {
+    pub fn raise_boot(&self, boot: u64) {
         self.generations.boot.fetch_max(boot, Ordering::Relaxed);
         self.operations.raise(boot);
     }
@@ -171,19 +171,19 @@ impl Engine {
     }
 
     /// Drops an unmapped volume and its unflushed-write marks. Existing handles remain usable.
-    pub fn forget(&self, volume: VolumeId) {
+    pub fn remove_volume(&self, volume: VolumeId) {
         self.volumes.lock().expect("no holder panics").remove(&volume);
         self.marks.remove(volume);
     }
 
     /// Flushes all volumes of writeback pools, best effort, at a graceful shutdown.
-    pub async fn settle(&self) {
+    pub async fn flush_all(&self) {
         let volumes = self.volumes().into_iter().filter(|volume| volume.spec().writeback);
-        futures::future::join_all(volumes.map(|volume| async move { volume.settle().await })).await;
+        futures::future::join_all(volumes.map(|volume| async move { volume.flush_at_shutdown().await })).await;
     }
 
     /// Closes all volumes but keeps their unflushed-write marks. Breaks the reference cycle between volumes and engine.
-    pub fn release(&self) {
+    pub fn close_all(&self) {
         self.volumes.lock().expect("no holder panics").drain().for_each(|(_, volume)| volume.close());
     }
 
@@ -198,9 +198,9 @@ impl Engine {
             link::Link::start(
                 &self.runtime,
                 self.greeting(device),
-                self.patience,
+                self.timeouts,
                 Arc::clone(&self.routes),
-                (Arc::clone(&self.generations), Arc::clone(&self.waits)),
+                (Arc::clone(&self.generations), Arc::clone(&self.stalls)),
             )
         };
         links.entry(device).or_insert_with(start).clone()
@@ -212,8 +212,8 @@ impl Engine {
     }
 
     /// Returns the record of devices on which IO is stalled.
-    pub fn waits(&self) -> &waits::Waits {
-        &self.waits
+    pub fn stalls(&self) -> &waits::IoStalls {
+        &self.stalls
     }
 
     /// Checks that a device answers a new connection, even with a refusal, and that full-size packets get through.
@@ -221,6 +221,6 @@ impl Engine {
     /// # Errors
     /// Describes why the device is unreachable.
     pub async fn probe(&self, device: DeviceId) -> Result<(), String> {
-        link::probe(self.greeting(device), self.patience, &self.routes).await
+        link::probe(self.greeting(device), self.timeouts, &self.routes).await
     }
 }

@@ -16,9 +16,9 @@ use super::tokens::TokenSource;
 /// Maximum operations per request to the MDM, which makes a Raft command of about 20 KiB.
 const BATCH: usize = 512;
 /// Delay after a batch in which every token was refused: a refusal also costs a Raft command.
-const PAUSE: Duration = Duration::from_millis(50);
+const REFUSAL_DELAY: Duration = Duration::from_millis(50);
 /// Capacity of the queue of token requests; further callers block.
-const WAITING: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// The operation that a per-io token is requested for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,43 +38,43 @@ pub struct Plan {
 }
 
 /// A signed token, or the reason why none was issued.
-pub type Planned = Result<Vec<u8>, String>;
+pub type TokenResult = Result<Vec<u8>, String>;
 
 #[derive(Debug)]
-struct Asked {
+struct TokenRequest {
     plan: Plan,
-    answer: oneshot::Sender<Planned>,
+    answer: oneshot::Sender<TokenResult>,
 }
 
 /// The queue of requests for per-io tokens, served by [`super::TokenKeeper::run`].
 #[derive(Debug)]
-pub struct PlanDesk {
-    asked: mpsc::Sender<Asked>,
-    waiting: Mutex<mpsc::Receiver<Asked>>,
+pub struct PerIoTokenQueue {
+    sender: mpsc::Sender<TokenRequest>,
+    receiver: Mutex<mpsc::Receiver<TokenRequest>>,
 }
 
-impl Default for PlanDesk {
+impl Default for PerIoTokenQueue {
     fn default() -> Self {
-        let (asked, waiting) = mpsc::channel(WAITING);
-        Self { asked, waiting: Mutex::new(waiting) }
+        let (sender, waiting) = mpsc::channel(QUEUE_CAPACITY);
+        Self { sender, receiver: Mutex::new(waiting) }
     }
 }
 
-impl PlanDesk {
+impl PerIoTokenQueue {
     /// Requests a token for one operation. Waits while no MDM is available, so the caller must apply a timeout.
     ///
     /// # Errors
     /// The reason why no token was issued.
-    pub async fn token(&self, plan: Plan) -> Planned {
+    pub async fn token(&self, plan: Plan) -> TokenResult {
         let (answer, answered) = oneshot::channel();
         let ended = || "this client is shutting down".to_owned();
-        self.asked.send(Asked { plan, answer }).await.map_err(|_closed| ended())?;
+        self.sender.send(TokenRequest { plan, answer }).await.map_err(|_closed| ended())?;
         answered.await.unwrap_or_else(|_dropped| Err(ended()))
     }
 
     /// Forwards queued token requests to `source` in batches. Never returns.
     pub(super) async fn serve(&self, source: &impl TokenSource) {
-        let mut waiting = self.waiting.lock().await;
+        let mut waiting = self.receiver.lock().await;
         let mut batch = Vec::new();
         while waiting.recv_many(&mut batch, BATCH).await > 0 {
             // Skip callers that were cancelled while queued.
@@ -93,7 +93,7 @@ impl PlanDesk {
                         let _ = asked.answer.send(planned);
                     }
                     if is_vain {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(REFUSAL_DELAY).await;
                     }
                 }
                 Err(error) => {
@@ -110,18 +110,18 @@ impl PlanDesk {
 mod tests {
     use std::sync::{Arc, Mutex as StdMutex};
 
-    use super::super::tokens::Issued;
+    use super::super::tokens::VolumeToken;
     use super::*;
 
     /// A token source with a fixed delay that refuses odd operation ids and records the batch sizes.
-    struct Slow(Duration, Arc<StdMutex<Vec<usize>>>);
+    struct SlowSource(Duration, Arc<StdMutex<Vec<usize>>>);
 
-    impl TokenSource for Slow {
-        async fn issue(&self, _volumes: &[VolumeId]) -> anyhow::Result<Vec<Issued>> {
+    impl TokenSource for SlowSource {
+        async fn issue(&self, _volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
             Ok(Vec::new())
         }
 
-        async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<Planned>> {
+        async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
             self.1.lock().unwrap().push(plans.len());
             tokio::time::sleep(self.0).await;
             let planned = |plan: &Plan| match plan.operation.0 {
@@ -144,9 +144,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waits_goes_into_the_next_request_and_each_gets_its_own_answer() {
-        let (desk, asked) = (Arc::new(PlanDesk::default()), Arc::new(StdMutex::default()));
-        let (served, source) = (Arc::clone(&desk), Slow(Duration::from_secs(1), Arc::clone(&asked)));
+    async fn queued_requests_are_batched_and_each_gets_its_own_result() {
+        let (desk, asked) = (Arc::new(PerIoTokenQueue::default()), Arc::new(StdMutex::default()));
+        let (served, source) = (Arc::clone(&desk), SlowSource(Duration::from_secs(1), Arc::clone(&asked)));
         let serving = tokio::spawn(async move { served.serve(&source).await });
         let first = desk.token(plan(2));
         let given_up = tokio::time::timeout(Duration::from_millis(500), desk.token(plan(4)));
@@ -165,9 +165,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_refused_and_comes_back_at_once_costs_a_request_each_50_ms() {
-        let (desk, asked) = (PlanDesk::default(), Arc::new(StdMutex::default()));
-        let source = Slow(Duration::from_millis(1), Arc::clone(&asked));
+    async fn refused_requests_reach_the_mdm_at_most_every_50_ms() {
+        let (desk, asked) = (PerIoTokenQueue::default(), Arc::new(StdMutex::default()));
+        let source = SlowSource(Duration::from_millis(1), Arc::clone(&asked));
         let insisting = async { while desk.token(plan(1)).await.is_err() {} };
         let second = tokio::time::timeout(Duration::from_secs(1), async {
             tokio::join!(insisting, desk.serve(&source));

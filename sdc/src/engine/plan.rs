@@ -33,7 +33,7 @@ pub struct Part {
 
 impl Layout {
     /// The placement group of a chunk.
-    pub const fn group_of(self, chunk: ChunkId) -> PgId {
+    pub const fn pg_for(self, chunk: ChunkId) -> PgId {
         PgId { pool: self.pool, index: pg_of(self.vtree, chunk.index, self.pg_count) }
     }
 
@@ -47,14 +47,14 @@ impl Layout {
             let end = range.end().0.min(chunk_start + u64::from(CHUNK_SIZE));
             let (index, offset) = locate(start.into());
             let chunk = ChunkId { vtree: self.vtree, layer: self.layer, index };
-            Part { pg: self.group_of(chunk), chunk, offset, length: (end - start) as u32 }
+            Part { pg: self.pg_for(chunk), chunk, offset, length: (end - start) as u32 }
         })
     }
 }
 
 /// Splits a range into up to three pieces: unaligned head, whole blocks, unaligned tail. Zeroing whole blocks punches
 /// holes, whereas a piece with an unaligned edge would be written entirely as data.
-pub fn at_block_borders(range: ByteRange) -> impl Iterator<Item = ByteRange> {
+pub fn split_at_block_boundaries(range: ByteRange) -> impl Iterator<Item = ByteRange> {
     let (start, end) = (range.offset.0, range.end().0);
     let middle = whole_blocks(range).unwrap_or(ByteRange::new(end, 0));
     [(start, middle.offset.0), (middle.offset.0, middle.end().0), (middle.end().0, end)]
@@ -94,9 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_cut_where_their_whole_blocks_begin_and_end() {
+    fn zero_ranges_are_split_at_block_boundaries() {
         let cut = |offset, length| -> Vec<_> {
-            at_block_borders(ByteRange::new(offset, length)).map(|piece| (piece.offset.0, piece.length.0)).collect()
+            split_at_block_boundaries(ByteRange::new(offset, length))
+                .map(|piece| (piece.offset.0, piece.length.0))
+                .collect()
         };
         assert_eq!(cut(0, 8192), [(0, 8192)]);
         assert_eq!(cut(100, 8192), [(100, 3996), (4096, 4096), (8192, 100)]);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_the_map_dropped_is_gone() {
+    fn a_pg_that_the_map_dropped_has_no_route() {
         let routes = Routes::new(&TlsContext::plaintext());
         routes.replace([&config(3, 1)], []);
         routes.replace([], []);

@@ -7,55 +7,57 @@ use crate::block::IoError;
 
 /// The action to take after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RetryDecision {
     /// Retry immediately, because the route or the session has changed.
-    Again,
+    RetryNow,
     /// Retry after a backoff, or as soon as the route changes.
-    Wait,
+    BackOff,
     /// Request a new token, and retry when it arrives or after a backoff.
     NewToken,
     /// Retry for a grace period, then fail with this error. The SDS's map may lack a change that this client already
     /// knows, such as a new mapping or size.
     Grace(IoError),
     /// The pool is full. Retry periodically for a limited time, since a delete, a trim or a new device may free space.
-    Full,
+    PoolFull,
     /// Fail with this error: retrying cannot help.
-    Final(IoError),
+    Fail(IoError),
 }
 
 /// Classifies a failed attempt. `learned` says whether the refusal carried a newer PG configuration.
-pub fn judge(error: &AttemptError, learned: bool) -> Verdict {
+pub fn classify(error: &AttemptError, learned: bool) -> RetryDecision {
     match error {
         // The next attempt goes to another primary or uses a newer session.
-        AttemptError::Moved | AttemptError::Retired => Verdict::Again,
-        AttemptError::Unreachable(_) | AttemptError::Lost | AttemptError::BadReply(_) => Verdict::Wait,
-        AttemptError::NoToken => Verdict::NewToken,
-        AttemptError::NoOperationToken(_) => Verdict::Wait,
-        AttemptError::Refused(refusal) => judge_refusal(refusal, learned),
+        AttemptError::PrimaryMoved | AttemptError::Retired => RetryDecision::RetryNow,
+        AttemptError::Unreachable(_) | AttemptError::ConnectionLost | AttemptError::BadReply(_) => {
+            RetryDecision::BackOff
+        }
+        AttemptError::NoToken => RetryDecision::NewToken,
+        AttemptError::NoOperationToken(_) => RetryDecision::BackOff,
+        AttemptError::Refused(refusal) => classify_refusal(refusal, learned),
     }
 }
 
-fn judge_refusal(refusal: &Refusal, learned: bool) -> Verdict {
-    let failed = || Verdict::Final(IoError::Failed(refusal.why.clone()));
+fn classify_refusal(refusal: &Refusal, learned: bool) -> RetryDecision {
+    let failed = || RetryDecision::Fail(IoError::Failed(refusal.why.clone()));
     match refusal.code {
-        RefusalCode::WrongEpoch | RefusalCode::NotPrimary if learned => Verdict::Again,
+        RefusalCode::WrongEpoch | RefusalCode::NotPrimary if learned => RetryDecision::RetryNow,
         // The SDS's map is older than this client's, or neither knows the new primary yet.
-        RefusalCode::WrongEpoch | RefusalCode::NotPrimary => Verdict::Wait,
+        RefusalCode::WrongEpoch | RefusalCode::NotPrimary => RetryDecision::BackOff,
         // The address reached the wrong peer; a map update will correct it.
-        RefusalCode::WrongCluster | RefusalCode::WrongTarget | RefusalCode::WrongVersion => Verdict::Wait,
+        RefusalCode::WrongCluster | RefusalCode::WrongTarget | RefusalCode::WrongVersion => RetryDecision::BackOff,
         // The link opens another session for the next attempt.
-        RefusalCode::NoSession | RefusalCode::StaleGeneration => Verdict::Wait,
-        RefusalCode::NotAuthentic | RefusalCode::TokenExpired => Verdict::NewToken,
-        RefusalCode::NotReady | RefusalCode::Busy | RefusalCode::ShuttingDown => Verdict::Wait,
+        RefusalCode::NoSession | RefusalCode::StaleGeneration => RetryDecision::BackOff,
+        RefusalCode::NotAuthentic | RefusalCode::TokenExpired => RetryDecision::NewToken,
+        RefusalCode::NotReady | RefusalCode::Busy | RefusalCode::ShuttingDown => RetryDecision::BackOff,
         // Safe to retry, because the operation id deduplicates the write (S7).
-        RefusalCode::OutcomeUnknown | RefusalCode::BadChecksum => Verdict::Wait,
-        RefusalCode::NoSpace => Verdict::Full,
+        RefusalCode::OutcomeUnknown | RefusalCode::BadChecksum => RetryDecision::BackOff,
+        RefusalCode::NoSpace => RetryDecision::PoolFull,
         // A volume's token mode never changes, so `NoOperationToken` means that client or SDS has a stale map.
         RefusalCode::NotAllowed | RefusalCode::NoOperationToken => {
-            Verdict::Grace(IoError::NotAllowed(refusal.why.clone()))
+            RetryDecision::Grace(IoError::NotAllowed(refusal.why.clone()))
         }
-        RefusalCode::BadRange | RefusalCode::BadRequest => Verdict::Grace(IoError::Invalid(refusal.why.clone())),
-        RefusalCode::LostMemory => Verdict::Final(IoError::LostMemory(refusal.why.clone())),
+        RefusalCode::BadRange | RefusalCode::BadRequest => RetryDecision::Grace(IoError::Invalid(refusal.why.clone())),
+        RefusalCode::LostMemory => RetryDecision::Fail(IoError::UnflushedWritesLost(refusal.why.clone())),
         RefusalCode::Unreadable => failed(),
     }
 }
@@ -69,16 +71,16 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_epoch_is_sent_again_at_once_only_when_it_was_news() {
+    fn a_wrong_epoch_is_retried_at_once_only_with_a_newer_configuration() {
         for code in [RefusalCode::WrongEpoch, RefusalCode::NotPrimary] {
-            assert_eq!(judge(&refused(code), true), Verdict::Again);
-            assert_eq!(judge(&refused(code), false), Verdict::Wait, "or two that disagree would spin");
+            assert_eq!(classify(&refused(code), true), RetryDecision::RetryNow);
+            assert_eq!(classify(&refused(code), false), RetryDecision::BackOff, "or two that disagree would spin");
         }
     }
 
     #[test]
-    fn only_what_waiting_cannot_cure_is_final() {
-        let is_final = |code| matches!(judge(&refused(code), false), Verdict::Final(_));
+    fn only_permanent_errors_are_not_retried() {
+        let is_final = |code| matches!(classify(&refused(code), false), RetryDecision::Fail(_));
         for code in [RefusalCode::Unreadable, RefusalCode::LostMemory] {
             assert!(is_final(code), "{code:?}");
         }
@@ -91,10 +93,13 @@ mod tests {
         ] {
             assert!(!is_final(code), "{code:?}");
         }
-        assert_eq!(judge(&refused(RefusalCode::NoSpace), false), Verdict::Full);
-        assert_eq!(judge(&AttemptError::Lost, false), Verdict::Wait);
+        assert_eq!(classify(&refused(RefusalCode::NoSpace), false), RetryDecision::PoolFull);
+        assert_eq!(classify(&AttemptError::ConnectionLost, false), RetryDecision::BackOff);
         for code in [RefusalCode::NotAllowed, RefusalCode::BadRange, RefusalCode::BadRequest] {
-            assert!(matches!(judge(&refused(code), false), Verdict::Grace(_)), "{code:?}: its map may be behind");
+            assert!(
+                matches!(classify(&refused(code), false), RetryDecision::Grace(_)),
+                "{code:?}: its map may be behind"
+            );
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Each connection may use [`OWN_BYTES`] without reserving it, so that other connections never delay small requests.
 //! Anything beyond comes from one shared pool, in FIFO order. A client that does not read its replies is disconnected
-//! once another connection waits for the memory that it holds (see [`STALL`]).
+//! once another connection waits for the memory that it holds (see [`STALL_TIMEOUT`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use tokio_util::sync::PollSemaphore;
 /// Each connection's allowance outside the pool: a few hundred requests of 4 KiB with their headers.
 pub(super) const OWN_BYTES: usize = 1 << 20;
 /// How long a client may make too little progress while it holds memory that other connections wait for.
-pub(super) const STALL: Duration = Duration::from_secs(10);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The shared pool of buffer memory.
 #[derive(Clone, Debug)]
@@ -33,12 +33,12 @@ impl Budget {
     }
 
     /// Whether any connection waits for memory.
-    pub(super) fn is_wanted(&self) -> bool {
+    pub(super) fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
     /// Whether more than half of the pool is free, so that a connection may exceed its usual limit.
-    pub(super) fn is_plenty(&self) -> bool {
+    pub(super) fn is_mostly_free(&self) -> bool {
         self.pool.available_permits() > self.bytes / 2
     }
 
@@ -51,19 +51,19 @@ impl Budget {
         Account {
             pool: PollSemaphore::new(Arc::clone(&self.pool)),
             held: None,
-            wait: Wait { on: false, budget: self.clone() },
+            wait: WaiterGuard { on: false, budget: self.clone() },
         }
     }
 }
 
 /// Counts an account in `Budget::waiting` while it waits, and removes it from the count on drop.
 #[derive(Debug)]
-struct Wait {
+struct WaiterGuard {
     on: bool,
     budget: Budget,
 }
 
-impl Wait {
+impl WaiterGuard {
     fn set(&mut self, on: bool) {
         match (self.on, on) {
             (false, true) => drop(self.budget.waiting.fetch_add(1, Ordering::Relaxed)),
@@ -74,7 +74,7 @@ impl Wait {
     }
 }
 
-impl Drop for Wait {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.set(false);
     }
@@ -85,7 +85,7 @@ impl Drop for Wait {
 pub(super) struct Account {
     pool: PollSemaphore,
     held: Option<OwnedSemaphorePermit>,
-    wait: Wait,
+    wait: WaiterGuard,
 }
 
 impl Account {
@@ -95,7 +95,7 @@ impl Account {
     }
 
     /// Grows the reservation to cover a total usage of `bytes`. Pending until other connections release enough.
-    pub(super) fn poll_cover(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
+    pub(super) fn poll_reserve(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
         let missing = bytes.saturating_sub(OWN_BYTES).saturating_sub(self.held());
         if missing == 0 {
             self.wait.set(false);
@@ -131,21 +131,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn small_needs_never_wait_and_large_ones_wait_for_what_is_given_back() {
-        let budget = Budget::new(10 << 20, STALL);
+    async fn small_requests_never_wait_and_large_ones_wait_for_released_memory() {
+        let budget = Budget::new(10 << 20, STALL_TIMEOUT);
         let (mut first, mut second) = (budget.account(), budget.account());
-        poll_fn(|context| first.poll_cover(context, 11 << 20)).await;
-        poll_fn(|context| second.poll_cover(context, OWN_BYTES)).await;
-        let waits = poll_fn(|context| Poll::Ready(second.poll_cover(context, 3 << 20).is_pending())).await;
-        assert!(waits && budget.is_wanted());
+        poll_fn(|context| first.poll_reserve(context, 11 << 20)).await;
+        poll_fn(|context| second.poll_reserve(context, OWN_BYTES)).await;
+        let waits = poll_fn(|context| Poll::Ready(second.poll_reserve(context, 3 << 20).is_pending())).await;
+        assert!(waits && budget.is_contended());
         first.shrink(9 << 20);
-        poll_fn(|context| second.poll_cover(context, 3 << 20)).await;
-        assert!(!budget.is_wanted());
+        poll_fn(|context| second.poll_reserve(context, 3 << 20)).await;
+        assert!(!budget.is_contended());
         assert_eq!((first.held(), second.held()), (8 << 20, 2 << 20));
         // An account that is dropped while it waits stops counting as a waiter.
-        let _ = poll_fn(|context| Poll::Ready(second.poll_cover(context, 5 << 20).is_pending())).await;
+        let _ = poll_fn(|context| Poll::Ready(second.poll_reserve(context, 5 << 20).is_pending())).await;
         drop(second);
-        assert!(!budget.is_wanted());
+        assert!(!budget.is_contended());
         first.shrink(0);
         assert_eq!((first.held(), budget.pool.available_permits()), (0, 10 << 20));
     }

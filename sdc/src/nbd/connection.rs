@@ -30,10 +30,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
 use super::budget::{Account, Budget};
-use super::handshake::{Agreed, Tls};
+use super::handshake::{NegotiatedOptions, Tls};
 use super::negotiation::{Negotiated, negotiate};
 use super::reply::{Failure, Reply};
-use super::request::{self, Answer, Command, Parsed, Request};
+use super::request::{self, Command, Parsed, ReplyKind, Request};
 use super::wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation};
 use crate::block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload};
 use crate::buffers::{Output, poll_fill};
@@ -51,7 +51,7 @@ const LARGE_REQUEST: usize = 1 << 20;
 /// would make TCP discard the last replies.
 const LINGER: Duration = Duration::from_millis(250);
 /// Minimum bytes per stall period that a client must transfer while others wait for its memory, or it is disconnected.
-const LEAST_PROGRESS: u64 = 1 << 20;
+const MIN_PROGRESS: u64 = 1 << 20;
 
 /// Why a connection ended other than by an orderly client disconnect.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,7 @@ pub enum ConnectionError {
     /// The client transferred too little while it held memory that other connections waited for.
     #[error(
         "the client is too slow: it transferred less than {} in {} while others waited for its buffer memory",
-        format_size(LEAST_PROGRESS),
+        format_size(MIN_PROGRESS),
         format_duration(*.0)
     )]
     TooSlow(Duration),
@@ -105,12 +105,13 @@ where
 {
     let Service { exports, handshake_timeout, budget, busy_poll, shutdown, tls, evicted, admit } = service;
     let means = (budget, BusyPoll::new(busy_poll));
-    let bounds = Bounds { until: Instant::now() + handshake_timeout, handshake_timeout, shutdown: &shutdown, evicted };
+    let bounds =
+        HandshakeLimits { until: Instant::now() + handshake_timeout, handshake_timeout, shutdown: &shutdown, evicted };
     let mut input = BytesMut::new();
-    let mode = if tls.is_some() { Tls::Forced } else { Tls::No };
+    let mode = if tls.is_some() { Tls::Forced } else { Tls::Disabled };
     let plain = negotiate(&mut stream, &mut input, &*exports, (mode, None), &admit);
-    match (bounds.hold(plain).await?, tls) {
-        (Negotiated::Left, _) => Ok(()),
+    match (bounds.enforce(plain).await?, tls) {
+        (Negotiated::Closed, _) => Ok(()),
         (Negotiated::Opened(export, agreed, _place), _) => {
             debug!(export = export.info.name, mode = ?agreed.mode, "export opened");
             Transmission::new(stream, input, export, agreed, means).run(&shutdown).await
@@ -123,7 +124,7 @@ where
                 let stream = secured.insert(accepted);
                 negotiate(stream, &mut input, &*exports, (mode, Some(handshake)), &admit).await
             };
-            let negotiated = bounds.hold(negotiating).await?;
+            let negotiated = bounds.enforce(negotiating).await?;
             let (Negotiated::Opened(export, agreed, _place), Some(stream)) = (negotiated, secured) else {
                 return Ok(());
             };
@@ -134,20 +135,20 @@ where
 }
 
 /// The conditions that abort a handshake: timeout, shutdown and eviction.
-struct Bounds<'a> {
+struct HandshakeLimits<'a> {
     until: Instant,
     handshake_timeout: Duration,
     shutdown: &'a CancellationToken,
     evicted: CancellationToken,
 }
 
-impl Bounds<'_> {
-    async fn hold<B, P>(
+impl HandshakeLimits<'_> {
+    async fn enforce<B, P>(
         &self,
         negotiating: impl Future<Output = Result<Negotiated<B, P>, ConnectionError>>,
     ) -> Result<Negotiated<B, P>, ConnectionError> {
         tokio::select! {
-            () = self.shutdown.cancelled() => Ok(Negotiated::Left),
+            () = self.shutdown.cancelled() => Ok(Negotiated::Closed),
             () = self.evicted.cancelled() => Err(ConnectionError::HandshakeEvicted),
             done = tokio::time::timeout_at(self.until, negotiating) => {
                 done.map_err(|_elapsed| ConnectionError::HandshakeTimeout(self.handshake_timeout))?
@@ -157,7 +158,7 @@ impl Bounds<'_> {
 }
 
 /// The result of a successful command.
-enum Brought {
+enum CommandOutput {
     Payload(Payload),
     /// The extents of each metadata context, with the context's id.
     Extents(Vec<(u32, Vec<Extent>)>),
@@ -166,9 +167,9 @@ enum Brought {
 /// A finished request and its outcome.
 struct Completion {
     reply: Reply,
-    answer: Answer,
+    answer: ReplyKind,
     weight: usize,
-    outcome: Result<Brought, IoError>,
+    outcome: Result<CommandOutput, IoError>,
 }
 
 /// Whether the connection accepts new requests.
@@ -185,9 +186,9 @@ enum Intake {
 }
 
 /// A validated request that is admitted to run.
-struct Startable {
+struct AdmittedRequest {
     reply: Reply,
-    answer: Answer,
+    answer: ReplyKind,
     command: Command,
 }
 
@@ -195,22 +196,22 @@ struct Startable {
 struct Transmission<S, B> {
     stream: S,
     export: Export<B>,
-    agreed: Agreed,
+    agreed: NegotiatedOptions,
     input: BytesMut,
     /// Bytes that `input` must hold for the next request to be complete.
     needed: usize,
     output: Output,
     /// A parsed request that waits for the connection's limits or the memory budget.
-    held_back: Option<Request>,
+    blocked: Option<Request>,
     running: usize,
     running_bytes: usize,
     intake: Intake,
     account: Account,
     budget: Budget,
     /// Total bytes received and sent.
-    moved: u64,
+    bytes_transferred: u64,
     /// The slow-client timer and the value of `moved` when it was started. Set only while pool memory is held.
-    watch: Option<(Pin<Box<Sleep>>, u64)>,
+    slow_client_timer: Option<(Pin<Box<Sleep>>, u64)>,
     /// While `Refusing`: the timer after which the connection closes.
     refusing: Option<Pin<Box<Sleep>>>,
     busy_poll: BusyPoll,
@@ -225,7 +226,7 @@ where
         stream: S,
         input: BytesMut,
         export: Export<B>,
-        agreed: Agreed,
+        agreed: NegotiatedOptions,
         (budget, busy_poll): (Budget, BusyPoll),
     ) -> Self {
         Self {
@@ -235,14 +236,14 @@ where
             input,
             needed: request::header_size(agreed.mode),
             output: Output::default(),
-            held_back: None,
+            blocked: None,
             running: 0,
             running_bytes: 0,
             intake: Intake::Open,
             account: budget.account(),
             budget,
-            moved: 0,
-            watch: None,
+            bytes_transferred: 0,
+            slow_client_timer: None,
             refusing: None,
             busy_poll,
         }
@@ -266,7 +267,7 @@ where
                     self.stop(intake);
                 }
                 let mut progress = self.poll_fill(context)?;
-                while let Some(Startable { reply, answer, command }) = self.next_to_start(context)? {
+                while let Some(AdmittedRequest { reply, answer, command }) = self.next_to_start(context)? {
                     futures.push(execute(Arc::clone(&self.export.backend), self.agreed, reply, answer, command));
                 }
                 while let Poll::Ready(Some(done)) = Pin::new(&mut futures).poll_next(context) {
@@ -275,21 +276,21 @@ where
                 }
                 let waiting = self.output.len();
                 let sent = self.output.poll_send(Pin::new(&mut self.stream), context)?;
-                self.moved += (waiting - self.output.len()) as u64;
+                self.bytes_transferred += (waiting - self.output.len()) as u64;
                 progress |= self.output.len() < waiting;
-                self.account.shrink(self.held() + self.incoming());
+                self.account.shrink(self.held_bytes() + self.incoming());
                 // A TLS stream buffers the bytes that its socket did not accept.
                 let flushed = Pin::new(&mut self.stream).poll_flush(context)?;
-                let is_quiet = sent.is_ready() && flushed.is_ready() && self.running == 0 && self.held_back.is_none();
-                if is_quiet && self.poll_is_over(context) {
+                let is_quiet = sent.is_ready() && flushed.is_ready() && self.running == 0 && self.blocked.is_none();
+                if is_quiet && self.poll_can_close(context) {
                     return Poll::Ready(Ok::<(), ConnectionError>(()));
                 }
                 // Without progress, the socket and all futures have registered a waker, so the task can sleep.
                 if progress {
-                    self.note_work();
+                    self.record_activity();
                 } else {
-                    self.look_again(context);
-                    return self.poll_watch(context).map(Err);
+                    self.busy_poll_if_idle(context);
+                    return self.poll_slow_client(context).map(Err);
                 }
             }
         })
@@ -308,29 +309,29 @@ where
             Intake::Refusing => self.refusing = Some(Box::pin(tokio::time::sleep(LINGER))),
             Intake::Ending => {
                 // Drop requests that have not started: the client resends them after reconnecting.
-                self.held_back = None;
+                self.blocked = None;
                 self.export.backend.hang_up();
             }
             Intake::Open | Intake::Closed => {}
         }
     }
 
-    fn note_work(&mut self) {
-        if self.busy_poll.is_on() {
-            self.busy_poll.came(MonotonicTime::now());
+    fn record_activity(&mut self) {
+        if self.busy_poll.is_enabled() {
+            self.busy_poll.record_work(MonotonicTime::now());
         }
     }
 
     /// Busy-polls for the next request instead of sleeping, if all of the client's requests are answered.
-    fn look_again(&mut self, context: &mut Context<'_>) {
+    fn busy_poll_if_idle(&mut self, context: &mut Context<'_>) {
         let is_answered = self.running == 0 && self.output.len() == 0 && self.intake == Intake::Open;
-        if self.busy_poll.is_on() && is_answered && self.busy_poll.looks_again(MonotonicTime::now()) {
+        if self.busy_poll.is_enabled() && is_answered && self.busy_poll.should_poll(MonotonicTime::now()) {
             self.busy_poll.poll_again(context);
         }
     }
 
     /// Returns whether an idle connection can be closed.
-    fn poll_is_over(&mut self, context: &mut Context<'_>) -> bool {
+    fn poll_can_close(&mut self, context: &mut Context<'_>) -> bool {
         match self.intake {
             Intake::Open => false,
             Intake::Closed | Intake::Ending => true,
@@ -341,16 +342,17 @@ where
     }
 
     /// Resolves to `TooSlow` if the client makes too little progress while other connections wait for its memory.
-    fn poll_watch(&mut self, context: &mut Context<'_>) -> Poll<ConnectionError> {
+    fn poll_slow_client(&mut self, context: &mut Context<'_>) -> Poll<ConnectionError> {
         // Time spent waiting for the backend does not count against the client.
         if self.account.held() == 0 || (self.output.len() == 0 && self.incoming() == 0) {
-            self.watch = None;
+            self.slow_client_timer = None;
             return Poll::Pending;
         }
-        let (stall, moved) = (self.budget.stall(), self.moved);
-        let (timer, before) = self.watch.get_or_insert_with(|| (Box::pin(tokio::time::sleep(stall)), moved));
+        let (stall, moved) = (self.budget.stall(), self.bytes_transferred);
+        let (timer, before) =
+            self.slow_client_timer.get_or_insert_with(|| (Box::pin(tokio::time::sleep(stall)), moved));
         while timer.as_mut().poll(context).is_ready() {
-            if self.budget.is_wanted() && moved - *before < LEAST_PROGRESS {
+            if self.budget.is_contended() && moved - *before < MIN_PROGRESS {
                 return Poll::Ready(ConnectionError::TooSlow(stall));
             }
             *before = moved;
@@ -360,7 +362,7 @@ where
     }
 
     /// Bytes held for running requests and unsent replies.
-    fn held(&self) -> usize {
+    fn held_bytes(&self) -> usize {
         self.running_bytes + self.output.len()
     }
 
@@ -370,26 +372,26 @@ where
     }
 
     /// Whether `more` bytes fit within this connection's limits and the shared budget. Reserves them in the budget.
-    fn has_room(&mut self, context: &mut Context<'_>, more: usize) -> bool {
-        let held = self.held();
+    fn try_reserve(&mut self, context: &mut Context<'_>, more: usize) -> bool {
+        let held = self.held_bytes();
         let backend = &self.export.backend;
-        let mut most = MAX_BYTES.min(backend.room());
-        if self.budget.is_plenty() {
-            most += MAX_WAITING_BYTES.min(backend.waiting_for_space());
+        let mut max = MAX_BYTES.min(backend.max_bytes_in_flight());
+        if self.budget.is_mostly_free() {
+            max += MAX_WAITING_BYTES.min(backend.waiting_for_space());
         }
-        (held == 0 || (self.running < MAX_REQUESTS && held + more <= most))
-            && self.account.poll_cover(context, held + more).is_ready()
+        (held == 0 || (self.running < MAX_REQUESTS && held + more <= max))
+            && self.account.poll_reserve(context, held + more).is_ready()
     }
 
     /// Whether the connection still reads requests.
-    const fn listens(&self) -> bool {
+    const fn is_reading(&self) -> bool {
         matches!(self.intake, Intake::Open | Intake::Refusing)
     }
 
     /// Reads once from the socket, if the limits allow it. Returns whether any bytes or EOF arrived.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectionError> {
         let incoming = self.incoming();
-        if !self.listens() || self.held_back.is_some() || !self.has_room(context, incoming) {
+        if !self.is_reading() || self.blocked.is_some() || !self.try_reserve(context, incoming) {
             return Ok(false);
         }
         match poll_fill(Pin::new(&mut self.stream), context, &mut self.input, self.needed)? {
@@ -401,22 +403,22 @@ where
             }
             Poll::Ready(0) => Err(Violation::Truncated.into()),
             Poll::Ready(read) => {
-                self.moved += read as u64;
+                self.bytes_transferred += read as u64;
                 Ok(true)
             }
         }
     }
 
     /// Returns the next request that may run. Invalid and empty requests are answered here.
-    fn next_to_start(&mut self, context: &mut Context<'_>) -> Result<Option<Startable>, ConnectionError> {
-        while self.listens() {
-            let request = match self.held_back.take() {
+    fn next_to_start(&mut self, context: &mut Context<'_>) -> Result<Option<AdmittedRequest>, ConnectionError> {
+        while self.is_reading() {
+            let request = match self.blocked.take() {
                 Some(request) => request,
                 // Error replies count towards the memory limit too.
                 None if self.output.len() > MAX_BYTES => return Ok(None),
                 None => match request::parse(&mut self.input, &self.export.info, self.agreed)? {
                     Parsed::Request(request) => request,
-                    Parsed::Need(bytes) => {
+                    Parsed::Incomplete(bytes) => {
                         self.needed = bytes;
                         return Ok(None);
                     }
@@ -438,15 +440,15 @@ where
                 checked => checked,
             };
             match command {
-                Ok(Command::Nothing) => self.answer(reply, answer, Ok(Brought::Payload(Payload::default()))),
+                Ok(Command::Nothing) => self.write_reply(reply, answer, Ok(CommandOutput::Payload(Payload::default()))),
                 Err(refused) => reply.failed(&mut self.output, &refused.into()),
-                Ok(command) if self.has_room(context, command.weight()) => {
+                Ok(command) if self.try_reserve(context, command.buffer_bytes()) => {
                     self.running += 1;
-                    self.running_bytes += command.weight();
-                    return Ok(Some(Startable { reply, answer, command }));
+                    self.running_bytes += command.buffer_bytes();
+                    return Ok(Some(AdmittedRequest { reply, answer, command }));
                 }
                 Ok(command) => {
-                    self.held_back = Some(Request { cookie, offset, answer, command: Ok(command) });
+                    self.blocked = Some(Request { cookie, offset, answer, command: Ok(command) });
                     return Ok(None);
                 }
             }
@@ -466,7 +468,7 @@ where
         }
         let export = &self.export.info.name;
         let outcome = match (done.outcome, done.answer) {
-            (Ok(Brought::Payload(payload)), Answer::Data { length, .. }) if payload.len() != length => {
+            (Ok(CommandOutput::Payload(payload)), ReplyKind::Data { length, .. }) if payload.len() != length => {
                 error!(export, asked = length, got = payload.len(), "the backend returned a read of the wrong length");
                 Err(ErrorCode::Eio.into())
             }
@@ -481,16 +483,16 @@ where
                 Err(Failure { code, why: reason.to_string().into() })
             }
         };
-        self.answer(done.reply, done.answer, outcome);
+        self.write_reply(done.reply, done.answer, outcome);
     }
 
-    fn answer(&mut self, reply: Reply, answer: Answer, outcome: Result<Brought, Failure>) {
+    fn write_reply(&mut self, reply: Reply, answer: ReplyKind, outcome: Result<CommandOutput, Failure>) {
         let output = &mut self.output;
         match (outcome, answer) {
             (Err(failure), _) => reply.failed(output, &failure),
-            (Ok(Brought::Payload(payload)), Answer::Data { whole, .. }) => reply.data(output, payload, whole),
-            (Ok(Brought::Extents(extents)), Answer::Extents) => reply.extents(output, &extents),
-            (Ok(Brought::Payload(_) | Brought::Extents(_)), _) => reply.done(output),
+            (Ok(CommandOutput::Payload(payload)), ReplyKind::Data { whole, .. }) => reply.data(output, payload, whole),
+            (Ok(CommandOutput::Extents(extents)), ReplyKind::Extents) => reply.extents(output, &extents),
+            (Ok(CommandOutput::Payload(_) | CommandOutput::Extents(_)), _) => reply.done(output),
         }
     }
 }
@@ -498,12 +500,12 @@ where
 /// Runs one command on the backend.
 async fn execute<B: BlockBackend>(
     backend: Arc<B>,
-    agreed: Agreed,
+    agreed: NegotiatedOptions,
     reply: Reply,
-    answer: Answer,
+    answer: ReplyKind,
     command: Command,
 ) -> Completion {
-    let weight = command.weight();
+    let weight = command.buffer_bytes();
     let nothing = |()| Payload::from(Bytes::new());
     let outcome = match command {
         Command::Read(range) => backend.read(range).await,
@@ -512,28 +514,28 @@ async fn execute<B: BlockBackend>(
         Command::Trim(range, durability) => backend.trim(range, durability).await.map(nothing),
         Command::WriteZeroes(range, options) => backend.write_zeroes(range, options).await.map(nothing),
         Command::Cache(range) => backend.cache(range).await.map(nothing),
-        Command::BlockStatus(range, most) => {
+        Command::BlockStatus(range, max) => {
             // Boxed, so that this large future does not enlarge the future of every read and write.
-            let extents = Box::pin(block_status(&*backend, agreed, range, most)).await;
-            return Completion { reply, answer, weight, outcome: extents.map(Brought::Extents) };
+            let extents = Box::pin(block_status(&*backend, agreed, range, max)).await;
+            return Completion { reply, answer, weight, outcome: extents.map(CommandOutput::Extents) };
         }
         // `next_to_start` handles both, so neither gets here.
         Command::Nothing | Command::Disconnect => Ok(Payload::default()),
     };
-    Completion { reply, answer, weight, outcome: outcome.map(Brought::Payload) }
+    Completion { reply, answer, weight, outcome: outcome.map(CommandOutput::Payload) }
 }
 
 /// Returns the extents of each negotiated metadata context, about `max` in total.
 async fn block_status(
     backend: &impl BlockBackend,
-    agreed: Agreed,
+    agreed: NegotiatedOptions,
     range: ByteRange,
-    most: usize,
+    max: usize,
 ) -> Result<Vec<(u32, Vec<Extent>)>, IoError> {
-    let most = if agreed.allocation && agreed.since.is_some() { most.div_ceil(2) } else { most };
+    let max = if agreed.allocation && agreed.since.is_some() { max.div_ceil(2) } else { max };
     let mut contexts = Vec::new();
     if agreed.allocation {
-        let extents = match backend.extents(range, most).await {
+        let extents = match backend.extents(range, max).await {
             Ok(extents) if !extents.is_empty() => extents,
             Err(error @ (IoError::ShuttingDown | IoError::Unmapped(_))) => return Err(error),
             // Report an unknown range as data, which the specification always allows.
@@ -542,7 +544,7 @@ async fn block_status(
         contexts.push((BASE_ALLOCATION_ID, extents));
     }
     if let Some(since) = agreed.since {
-        contexts.push((SINCE_ID, backend.changes(since, range, most).await?));
+        contexts.push((SINCE_ID, backend.changes(since, range, max).await?));
     }
     Ok(contexts)
 }

@@ -8,21 +8,21 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::connection::ConnectionError;
-use super::handshake::{Agreed, Event, Handshake, Tls};
+use super::handshake::{Event, Handshake, NegotiatedOptions, Tls};
 use super::wire::Violation;
 use crate::block::{Export, Exports, OpenError};
 
 /// The number of exports per batch of LIST replies.
-const LIST_PIECE: usize = 256;
+const LIST_BATCH: usize = 256;
 
 /// How a negotiation ended.
 pub(super) enum Negotiated<B, P> {
     /// The client disconnected or aborted, or the server is shutting down.
-    Left,
+    Closed,
     /// The caller must upgrade the stream to TLS and continue this handshake on it.
     StartTls(Handshake),
     /// An export was opened.
-    Opened(Export<B>, Agreed, P),
+    Opened(Export<B>, NegotiatedOptions, P),
 }
 
 /// Negotiates until an export is opened. `begun` continues a handshake after STARTTLS. `admit` acquires a connection
@@ -44,17 +44,17 @@ where
         send(stream, &mut output).await?;
         match handshake.advance(input, &mut output) {
             Ok(Event::List) => {
-                for piece in exports.list().chunks(LIST_PIECE) {
-                    handshake.listed(piece, &mut output);
+                for piece in exports.list().chunks(LIST_BATCH) {
+                    handshake.reply_list(piece, &mut output);
                     send(stream, &mut output).await?;
                 }
-                handshake.list_ends(&mut output);
+                handshake.finish_list(&mut output);
             }
             Ok(Event::Meta(mut request)) => {
                 let outcome = exports.open(&request.name).await;
                 let compared = outcome.as_ref().ok().zip(request.since.as_deref());
-                request.base = compared.and_then(|(export, snapshot)| exports.base(&export.info, snapshot));
-                handshake.found(&request, outcome.as_ref().map(|export| &export.info), &mut output);
+                request.base = compared.and_then(|(export, snapshot)| exports.base_snapshot(&export.info, snapshot));
+                handshake.reply_meta(&request, outcome.as_ref().map(|export| &export.info), &mut output);
             }
             Ok(Event::Open(request)) => {
                 let outcome = exports.open(&request.name).await;
@@ -68,7 +68,7 @@ where
                     }
                     Ok(export)
                 });
-                handshake.opened(&request, outcome.as_ref().map(|export| &export.info), &mut output)?;
+                handshake.reply_open(&request, outcome.as_ref().map(|export| &export.info), &mut output)?;
                 if let (Ok(export), Some(place)) = (outcome, place) {
                     send(stream, &mut output).await?;
                     return Ok(Negotiated::Opened(export, handshake.agreed(), place));
@@ -81,12 +81,12 @@ where
             Ok(Event::Close) => {
                 send(stream, &mut output).await?;
                 stream.shutdown().await?;
-                return Ok(Negotiated::Left);
+                return Ok(Negotiated::Closed);
             }
             Ok(Event::NeedInput) => {
                 send(stream, &mut output).await?;
                 if stream.read_buf(input).await? == 0 {
-                    return if input.is_empty() { Ok(Negotiated::Left) } else { Err(Violation::Truncated.into()) };
+                    return if input.is_empty() { Ok(Negotiated::Closed) } else { Err(Violation::Truncated.into()) };
                 }
             }
             Err(violation) => {

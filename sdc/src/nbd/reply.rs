@@ -21,7 +21,7 @@ use crate::block::{Extent, ExtentState, Payload, Piece};
 use crate::buffers::Output;
 
 /// Boundaries between data and hole chunks are aligned to this, as the specification requires.
-const GRAIN: u64 = 512;
+const CHUNK_ALIGNMENT: u64 = 512;
 
 /// Why a request failed: an error code and a human-readable message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Reply {
         }
     }
 
-    /// Merges adjacent pieces of the same kind. Hole edges that are not aligned to `GRAIN` become zero data.
+    /// Merges adjacent pieces of the same kind. Hole edges that are not aligned to `CHUNK_ALIGNMENT` become zero data.
     fn runs(self, payload: Payload) -> Vec<Payload> {
         let mut runs: Vec<Payload> = Vec::new();
         let mut add = |piece: Piece| match (runs.last_mut(), piece) {
@@ -118,8 +118,8 @@ impl Reply {
                 add(piece);
                 continue;
             };
-            let first = if from == start { from } else { from.next_multiple_of(GRAIN) };
-            let beyond = if to == end { to } else { to / GRAIN * GRAIN };
+            let first = if from == start { from } else { from.next_multiple_of(CHUNK_ALIGNMENT) };
+            let beyond = if to == end { to } else { to / CHUNK_ALIGNMENT * CHUNK_ALIGNMENT };
             if first >= beyond {
                 zeros(to - from).for_each(&mut add);
                 continue;

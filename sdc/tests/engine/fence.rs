@@ -8,9 +8,9 @@ use pflex_proto::{
 use super::*;
 
 #[tokio::test]
-async fn a_write_that_waits_for_one_nobody_can_fence_ends_at_its_deadline() {
+async fn a_write_behind_an_unfenceable_write_fails_at_its_deadline() {
     let mut cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, Patience { io_deadline: Duration::from_secs(5), ..patience() });
+    let client = client(&cluster, IoTimeouts { io_deadline: Duration::from_secs(5), ..timeouts() });
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.shared().faults.mute = 1000;
     let arrived = async {
@@ -41,13 +41,13 @@ async fn a_write_that_waits_for_one_nobody_can_fence_ends_at_its_deadline() {
 /// The write was planned before a PG split, and then sent to the new PG. A newer epoch of the original PG does not
 /// fence it.
 #[tokio::test]
-async fn an_abandoned_write_is_fenced_in_the_group_that_it_was_sent_to() {
+async fn an_abandoned_write_is_fenced_in_the_pg_that_it_was_sent_to() {
     let mut cluster = FakeCluster::start(2, 1).await;
-    let client = Arc::new(client(&cluster, patience()));
+    let client = Arc::new(client(&cluster, timeouts()));
     let moves = |index: &u64| pg_of(VtreeId(9), ChunkIndex(*index), 2 * PG_COUNT).0 >= PG_COUNT;
     let offset = (0..).find(moves).expect("half of all chunks") * u64::from(CHUNK_SIZE);
     client.write(offset, pattern(4096, 1)).await.unwrap();
-    cluster.double();
+    cluster.split_pgs();
     cluster.publish();
     let retries = client.retries();
     let (writing, again) = (Arc::clone(&client), pattern(4096, 2));
@@ -62,7 +62,7 @@ async fn an_abandoned_write_is_fenced_in_the_group_that_it_was_sent_to() {
     until("it is refused for the old group", &|| client.retries() > retries + 1).await;
     cluster.shared().faults.mute = 1000;
     let requests = cluster.shared().writes.len();
-    client.told(2 * PG_COUNT);
+    client.set_pg_count(2 * PG_COUNT);
     until("it is done, and not answered", &|| cluster.shared().writes.len() > requests).await;
     cluster.kill_device(DeviceId(1)).await;
     abandoned.abort();

@@ -4,14 +4,14 @@ use super::*;
 
 const CHUNK: u64 = 1 << 20;
 
-fn writeback(cluster: &FakeCluster, marks: Marks) -> Client {
-    client_of(cluster, patience(), marks, true)
+fn writeback(cluster: &FakeCluster, marks: UnflushedMarks) -> Client {
+    client_of(cluster, timeouts(), marks, true)
 }
 
 /// Opens another connection. It shares the session, unless unflushed writes were lost.
 fn connect(client: &Client) -> VolumeBackend {
     let volume = client.volume.volume();
-    VolumeBackend::new(Arc::clone(volume), volume.session(&CancellationToken::new()), Open)
+    VolumeBackend::new(Arc::clone(volume), volume.session(&CancellationToken::new()), AdmitAll)
 }
 
 /// Returns the PGs flushed since the last call, with their volatility ids.
@@ -22,9 +22,9 @@ fn flushed(cluster: &FakeCluster) -> Vec<(u32, u64)> {
 }
 
 #[tokio::test]
-async fn a_flush_goes_to_every_group_written_since_the_last_one_on_any_connection() {
+async fn a_flush_goes_to_every_pg_written_since_the_last_one_on_any_connection() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = writeback(&cluster, Marks::forgotten());
+    let client = writeback(&cluster, UnflushedMarks::disabled());
     client.volume.flush().await.unwrap();
     assert_eq!(flushed(&cluster), [], "nothing was written");
     for chunk in 0..32 {
@@ -45,21 +45,21 @@ async fn a_flush_goes_to_every_group_written_since_the_last_one_on_any_connectio
 #[tokio::test]
 async fn in_a_sync_pool_nothing_is_sent() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, vec![1; 4096]).await.unwrap();
     client.volume.flush().await.unwrap();
     assert_eq!(flushed(&cluster), []);
 }
 
 #[tokio::test]
-async fn a_flush_of_memory_that_is_gone_fails_and_ends_the_session_of_all_connections() {
+async fn a_flush_of_lost_writes_fails_and_closes_all_connections() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = writeback(&cluster, Marks::forgotten());
+    let client = writeback(&cluster, UnflushedMarks::disabled());
     let (session, other) = (client.volume.volume().session(&CancellationToken::new()), connect(&client));
     client.write(0, vec![1; 4096]).await.unwrap();
-    cluster.lose_memory();
+    cluster.lose_unflushed_writes();
     let error = client.volume.flush().await.unwrap_err();
-    assert!(matches!(error, IoError::LostMemory(_)), "{error}");
+    assert!(matches!(error, IoError::UnflushedWritesLost(_)), "{error}");
     assert!(session.is_cancelled(), "the export is closed");
     assert!(other.flush().await.is_err(), "another connection of then is not told that all is well");
     assert!(client.volume.flush().await.is_err());
@@ -72,67 +72,67 @@ async fn a_flush_of_memory_that_is_gone_fails_and_ends_the_session_of_all_connec
 }
 
 #[tokio::test]
-async fn two_memories_in_two_acknowledgements_are_noticed_without_asking() {
+async fn a_changed_volatility_id_is_noticed_without_a_flush() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = writeback(&cluster, Marks::forgotten());
+    let client = writeback(&cluster, UnflushedMarks::disabled());
     client.write(0, vec![1; 4096]).await.unwrap();
-    cluster.lose_memory();
+    cluster.lose_unflushed_writes();
     client.write(0, vec![2; 4096]).await.unwrap();
     assert!(client.volume.flush().await.is_err(), "the first write may be lost");
     assert_eq!(flushed(&cluster), []);
 }
 
 #[tokio::test]
-async fn a_restarted_client_names_the_memory_of_before() {
+async fn a_restarted_client_flushes_with_the_earlier_volatility_id() {
     let (cluster, dir) = (FakeCluster::start(1, 1).await, tempfile::tempdir().unwrap());
-    let marks = || Marks::in_dir(dir.path().to_owned());
+    let marks = || UnflushedMarks::in_dir(dir.path().to_owned());
     let before = writeback(&cluster, marks());
     before.write(0, vec![1; 4096]).await.unwrap();
     drop(before);
 
     let kept = writeback_of_boot(&cluster, marks(), 2);
-    assert_eq!(kept.volume.volume().unflushed_groups(), 1);
+    assert_eq!(kept.volume.volume().unflushed_pgs(), 1);
     kept.volume.flush().await.unwrap();
     assert_eq!(flushed(&cluster).len(), 1, "what was acknowledged before the restart is covered");
     drop(kept);
 
-    cluster.lose_memory();
+    cluster.lose_unflushed_writes();
     cluster.publish();
     let lost = writeback_of_boot(&cluster, marks(), 3);
     let error = lost.volume.flush().await.unwrap_err();
-    assert!(matches!(error, IoError::LostMemory(_)), "it cannot know that nothing was lost: {error}");
+    assert!(matches!(error, IoError::UnflushedWritesLost(_)), "it cannot know that nothing was lost: {error}");
     connect(&lost).flush().await.unwrap();
-    lost.engine.settle().await;
+    lost.engine.flush_all().await;
     drop(lost);
 
     let clean = writeback_of_boot(&cluster, marks(), 4);
-    assert_eq!(clean.volume.volume().unflushed_groups(), 0, "an orderly end leaves nothing owed");
+    assert_eq!(clean.volume.volume().unflushed_pgs(), 0, "an orderly end leaves nothing owed");
 }
 
 #[tokio::test]
-async fn marks_of_memory_that_is_gone_and_owed_nothing_are_forgotten() {
+async fn outdated_marks_of_clean_pgs_are_removed() {
     let (cluster, dir) = (FakeCluster::start(1, 1).await, tempfile::tempdir().unwrap());
-    let client = writeback(&cluster, Marks::in_dir(dir.path().to_owned()));
+    let client = writeback(&cluster, UnflushedMarks::in_dir(dir.path().to_owned()));
     client.write(0, vec![1; 4096]).await.unwrap();
     client.volume.flush().await.unwrap();
-    cluster.lose_memory();
+    cluster.lose_unflushed_writes();
     cluster.publish();
     client.volume.flush().await.unwrap();
     drop(client);
-    let next = writeback_of_boot(&cluster, Marks::in_dir(dir.path().to_owned()), 2);
+    let next = writeback_of_boot(&cluster, UnflushedMarks::in_dir(dir.path().to_owned()), 2);
     next.volume.flush().await.unwrap();
-    assert_eq!(next.volume.volume().unflushed_groups(), 0);
+    assert_eq!(next.volume.volume().unflushed_pgs(), 0);
 }
 
 #[tokio::test]
 async fn a_mark_file_that_cannot_be_read_fails_the_first_flush() {
     let (cluster, dir) = (FakeCluster::start(1, 1).await, tempfile::tempdir().unwrap());
     std::fs::write(dir.path().join(format!("unflushed-{}.json", VOLUME.0)), "{").unwrap();
-    let client = writeback(&cluster, Marks::in_dir(dir.path().to_owned()));
+    let client = writeback(&cluster, UnflushedMarks::in_dir(dir.path().to_owned()));
     assert!(client.volume.flush().await.is_err());
     connect(&client).flush().await.unwrap();
 }
 
-fn writeback_of_boot(cluster: &FakeCluster, marks: Marks, boot: u64) -> Client {
-    client_of_boot(cluster, patience(), marks, true, boot)
+fn writeback_of_boot(cluster: &FakeCluster, marks: UnflushedMarks, boot: u64) -> Client {
+    client_of_boot(cluster, timeouts(), marks, true, boot)
 }

@@ -18,11 +18,11 @@ use pflex_common::map::Limits;
 use pflex_proto::ids::{ByteOffset, ClusterId, DeviceId, LayerId, ProcessId, SdcId, TokenId, VolumeId, VtreeId};
 use pflex_sdc::block::{BlockBackend, ByteRange, Durability, Extent, ExtentState, IoError, ZeroOptions};
 use pflex_sdc::engine::metered::{MeteredBackend, Usage};
-use pflex_sdc::engine::operation_tokens::{Plan, Planned};
+use pflex_sdc::engine::operation_tokens::{Plan, TokenResult};
 use pflex_sdc::engine::plan::Layout;
-use pflex_sdc::engine::tokens::Issued;
-use pflex_sdc::engine::volume::{Open, VolumeBackend};
-use pflex_sdc::engine::{Engine, Identity, Marks, Patience, TokenKeeper, TokenSource, VolumeSpec};
+use pflex_sdc::engine::tokens::VolumeToken;
+use pflex_sdc::engine::volume::{AdmitAll, VolumeBackend};
+use pflex_sdc::engine::{Engine, Identity, IoTimeouts, TokenKeeper, TokenSource, UnflushedMarks, VolumeSpec};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -38,17 +38,17 @@ struct Issuer {
 }
 
 impl TokenSource for Issuer {
-    async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<Issued>> {
+    async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
         let id = TokenId(self.next.fetch_add(1, Ordering::Relaxed));
         let owner = (ClusterId::default(), SdcId(1), ProcessId::from_bytes(PROCESS));
         let issue = |volume: &VolumeId| {
             let (signed, key) = self.shared.lock().unwrap().token(owner, id, *volume);
-            Issued { volume: *volume, signed, key }
+            VolumeToken { volume: *volume, signed, key }
         };
         Ok(volumes.iter().map(issue).collect())
     }
 
-    async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<Planned>> {
+    async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
         Ok(plans.iter().map(|_plan| Err("the fake cluster has no volume in per-io mode".to_owned())).collect())
     }
 }
@@ -60,18 +60,24 @@ struct Client {
     _tokens: DropGuard,
 }
 
-fn client(cluster: &FakeCluster, patience: Patience) -> Client {
-    client_of(cluster, patience, Marks::forgotten(), false)
+fn client(cluster: &FakeCluster, timeouts: IoTimeouts) -> Client {
+    client_of(cluster, timeouts, UnflushedMarks::disabled(), false)
 }
 
-fn client_of(cluster: &FakeCluster, patience: Patience, marks: Marks, writeback: bool) -> Client {
-    client_of_boot(cluster, patience, marks, writeback, 1)
+fn client_of(cluster: &FakeCluster, timeouts: IoTimeouts, marks: UnflushedMarks, writeback: bool) -> Client {
+    client_of_boot(cluster, timeouts, marks, writeback, 1)
 }
 
-fn client_of_boot(cluster: &FakeCluster, patience: Patience, marks: Marks, writeback: bool, boot: u64) -> Client {
+fn client_of_boot(
+    cluster: &FakeCluster,
+    timeouts: IoTimeouts,
+    marks: UnflushedMarks,
+    writeback: bool,
+    boot: u64,
+) -> Client {
     let process = ProcessId::from_bytes(PROCESS);
     let identity = Identity { cluster: ClusterId::default(), sdc: SdcId(1), process, boot };
-    let engine = Engine::new(identity, patience, Arc::clone(&cluster.routes), marks);
+    let engine = Engine::new(identity, timeouts, Arc::clone(&cluster.routes), marks);
     let (keeper, shutdown) = (Arc::new(TokenKeeper::default()), CancellationToken::new());
     let auth = keeper.auth(VOLUME);
     let issuer = Issuer { shared: Arc::clone(&cluster.shared), next: AtomicU64::new(1) };
@@ -81,12 +87,12 @@ fn client_of_boot(cluster: &FakeCluster, patience: Patience, marks: Marks, write
     let layout = Layout { pool: POOL, pg_count: PG_COUNT, vtree: VtreeId(9), layer: LayerId(0) };
     let volume = engine.volume(VolumeSpec { id: VOLUME, name: "demo".into(), layout, writeback, per_io: false }, &auth);
     let session = volume.session(&CancellationToken::new());
-    Client { volume: VolumeBackend::new(volume, session, Open), engine, keeper, _tokens: shutdown.drop_guard() }
+    Client { volume: VolumeBackend::new(volume, session, AdmitAll), engine, keeper, _tokens: shutdown.drop_guard() }
 }
 
 /// Timeouts that are short enough for tests and long enough for a busy machine.
-fn patience() -> Patience {
-    Patience {
+fn timeouts() -> IoTimeouts {
+    IoTimeouts {
         io_deadline: Duration::from_secs(30),
         full_wait: Duration::from_secs(60),
         request_timeout: Duration::from_secs(10),
@@ -96,7 +102,7 @@ fn patience() -> Patience {
 
 impl Client {
     /// Updates the volume's PG count, as a new map would.
-    fn told(&self, pg_count: u32) {
+    fn set_pg_count(&self, pg_count: u32) {
         let spec = self.volume.volume().spec();
         let layout = Layout { pg_count, ..spec.layout };
         self.engine.volume(VolumeSpec { layout, ..(*spec).clone() }, &self.keeper.auth(VOLUME));
@@ -123,14 +129,14 @@ fn pattern(length: usize, salt: u8) -> Vec<u8> {
 #[tokio::test]
 async fn without_a_token_for_the_operation_nothing_is_sent_and_the_deadline_counts_from_the_start() {
     let cluster = FakeCluster::start(1, 1).await;
-    let patience = Patience { io_deadline: Duration::from_millis(300), ..Patience::default() };
-    let client = client(&cluster, patience);
+    let timeouts = IoTimeouts { io_deadline: Duration::from_millis(300), ..IoTimeouts::default() };
+    let client = client(&cluster, timeouts);
     let per_io = VolumeSpec { per_io: true, ..(*client.volume.volume().spec()).clone() };
     client.engine.volume(per_io, &client.keeper.auth(VOLUME));
     let started = Instant::now();
     let error = client.volume.write(ByteOffset(0), Bytes::from(vec![1; 4096]), Durability::Stable).await.unwrap_err();
     assert!(error.to_string().contains("no token for the operation"), "{error}");
-    assert!(started.elapsed() >= patience.io_deadline);
+    assert!(started.elapsed() >= timeouts.io_deadline);
     assert_eq!(client.volume.volume().writes_in_flight(), 0, "it was never sent, so nothing has to be fenced");
     client.volume.flush().await.expect("a flush needs none");
 }
@@ -138,7 +144,7 @@ async fn without_a_token_for_the_operation_nothing_is_sent_and_the_deadline_coun
 #[tokio::test]
 async fn what_is_written_over_several_chunks_at_any_byte_is_read_back() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     let (offset, data) = ((1 << 20) - 777, pattern(3 << 20, 3));
     client.write(offset, data.clone()).await.unwrap();
     assert_eq!(client.read(offset, data.len() as u64).await.unwrap(), data);
@@ -150,7 +156,7 @@ async fn what_is_written_over_several_chunks_at_any_byte_is_read_back() {
 #[tokio::test]
 async fn trim_drops_whole_blocks_only_and_zeroes_are_exact() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, vec![1; 8 * 4096]).await.unwrap();
     client.volume.trim(ByteRange::new(100, 3 * BLOCK), Durability::Policy).await.unwrap();
     let data = client.read(0, 8 * BLOCK).await.unwrap();
@@ -166,7 +172,7 @@ async fn trim_drops_whole_blocks_only_and_zeroes_are_exact() {
 #[tokio::test]
 async fn a_dead_primary_is_waited_for_and_its_successor_found() {
     let mut cluster = FakeCluster::start(2, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.kill_device(DeviceId(1)).await;
     let writing = client.write(0, pattern(4096, 2));
@@ -185,7 +191,7 @@ async fn a_dead_primary_is_waited_for_and_its_successor_found() {
 #[tokio::test]
 async fn a_refusal_brings_the_configuration_before_the_map_does() {
     let cluster = FakeCluster::start(2, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.promote(Some(DeviceId(2)));
     client.write(0, pattern(4096, 2)).await.unwrap();
@@ -193,9 +199,9 @@ async fn a_refusal_brings_the_configuration_before_the_map_does() {
 }
 
 #[tokio::test]
-async fn without_any_copy_io_waits_and_the_deadline_ends_it() {
+async fn without_any_replica_io_waits_until_the_deadline() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, Patience { io_deadline: Duration::from_secs(5), ..patience() });
+    let client = client(&cluster, IoTimeouts { io_deadline: Duration::from_secs(5), ..timeouts() });
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.promote(None);
     cluster.publish();
@@ -211,7 +217,7 @@ async fn without_any_copy_io_waits_and_the_deadline_ends_it() {
 #[tokio::test]
 async fn an_expired_token_is_replaced_and_the_session_renewed() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.shared().oldest_token = TokenId(3);
     cluster.shared().faults.break_before = 1000;
@@ -228,7 +234,7 @@ async fn an_expired_token_is_replaced_and_the_session_renewed() {
 #[tokio::test]
 async fn what_an_older_token_does_not_allow_is_tried_with_a_newer_one() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.read(0, 4096).await.unwrap();
     cluster.shared().writes_since = TokenId(2);
     client.write(0, pattern(4096, 1)).await.unwrap();
@@ -239,15 +245,15 @@ async fn what_an_older_token_does_not_allow_is_tried_with_a_newer_one() {
 
 /// After an MDM outage, the new leader's first tokens can reach an SDS before that SDS has heard from the leader.
 #[tokio::test]
-async fn a_newer_token_that_a_device_cannot_take_yet_holds_up_nothing() {
+async fn a_refused_token_renewal_does_not_delay_io() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, pattern(4096, 1)).await.unwrap();
     // The first write may have been retried while it waited for the first token.
     let retries = client.retries();
-    cluster.shared().faults.behind = true;
+    cluster.shared().faults.refuse_renewals = true;
     let auth = client.keeper.auth(VOLUME);
-    auth.want_newer(auth.version()).changed().await.unwrap();
+    auth.request_newer(auth.version()).changed().await.unwrap();
     let mut salt = 0_u8;
     while cluster.shared().renewals_refused < 3 {
         salt = salt.wrapping_add(1);
@@ -256,7 +262,7 @@ async fn a_newer_token_that_a_device_cannot_take_yet_holds_up_nothing() {
     }
     assert_eq!((cluster.shared().sessions, client.retries()), (1, retries), "in the session there was, each once");
     // Once the device accepts the new token, the session is renewed.
-    cluster.shared().faults.behind = false;
+    cluster.shared().faults.refuse_renewals = false;
     while cluster.shared().sessions == 1 {
         client.write(0, pattern(4096, 7)).await.unwrap();
     }
@@ -267,7 +273,7 @@ async fn a_newer_token_that_a_device_cannot_take_yet_holds_up_nothing() {
 #[tokio::test]
 async fn a_volume_that_is_no_longer_mapped_fails_at_once() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.volume.volume().close();
     assert!(
         matches!(client.write(0, vec![1]).await, Err(error @ IoError::Unmapped(_)) if error.to_string().contains("no longer mapped"))
@@ -275,9 +281,9 @@ async fn a_volume_that_is_no_longer_mapped_fails_at_once() {
 }
 
 #[tokio::test]
-async fn damage_on_the_way_is_noticed_and_read_again() {
+async fn a_read_corrupted_in_transit_is_retried() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(3, pattern(9000, 1)).await.unwrap();
     cluster.shared().faults.damage = 500;
     for _ in 0..20 {
@@ -288,9 +294,9 @@ async fn damage_on_the_way_is_noticed_and_read_again() {
 }
 
 #[tokio::test]
-async fn allocation_is_told_as_the_primaries_know_it() {
+async fn allocation_is_reported_as_the_primaries_know_it() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write((1 << 20) - BLOCK, vec![1; 2 * BLOCK as usize]).await.unwrap();
     let range = ByteRange::new(100, (40 << 20) + 5);
     let told = |extents: Vec<Extent>| extents.into_iter().map(|e| (e.state, e.length.0)).collect::<Vec<_>>();
@@ -307,7 +313,7 @@ async fn allocation_is_told_as_the_primaries_know_it() {
 #[tokio::test]
 async fn allocation_survives_a_move_and_what_cannot_be_known_is_data() {
     let cluster = FakeCluster::start(2, 1).await;
-    let client = client(&cluster, Patience { io_deadline: Duration::from_secs(5), ..patience() });
+    let client = client(&cluster, IoTimeouts { io_deadline: Duration::from_secs(5), ..timeouts() });
     client.write(0, vec![1; BLOCK as usize]).await.unwrap();
     cluster.promote(Some(DeviceId(2)));
     let range = ByteRange::new(0, 2 * BLOCK);
@@ -323,15 +329,15 @@ async fn allocation_survives_a_move_and_what_cannot_be_known_is_data() {
 
 /// 1,024 queries run 32 at a time, so a deadline per query would take 32 times as long. The test controls the clock.
 #[tokio::test(start_paused = true)]
-async fn a_question_about_many_chunks_that_nobody_answers_ends_at_one_deadline() {
+async fn an_unanswered_query_of_many_chunks_has_one_deadline() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     cluster.promote(None);
     cluster.publish();
     let started = tokio::time::Instant::now();
     let told = client.volume.extents(ByteRange::new(5, 1 << 30), 100).await.unwrap();
     let took = started.elapsed();
-    assert!(took >= patience().io_deadline && took < patience().io_deadline + Duration::from_secs(1), "{took:?}");
+    assert!(took >= timeouts().io_deadline && took < timeouts().io_deadline + Duration::from_secs(1), "{took:?}");
     assert!(
         matches!(told[..], [Extent { state: ExtentState::Data, length }] if length.0 + 1 >= (1 << 30) - 5),
         "{told:?}"
@@ -341,7 +347,7 @@ async fn a_question_about_many_chunks_that_nobody_answers_ends_at_one_deadline()
 #[tokio::test]
 async fn zeros_become_holes_in_whole_blocks_unless_they_keep_their_space() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     let zero = async |offset, length, keep_provisioned, only_if_fast| {
         let options = ZeroOptions { durability: Durability::Stable, keep_provisioned, only_if_fast };
         let outcome = client.volume.write_zeroes(ByteRange::new(offset, length), options).await;
@@ -366,7 +372,7 @@ async fn zeros_become_holes_in_whole_blocks_unless_they_keep_their_space() {
 #[tokio::test]
 async fn overlapping_writes_of_this_client_over_a_chunk_border_are_not_mixed() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = Arc::new(client(&cluster, patience()));
+    let client = Arc::new(client(&cluster, timeouts()));
     cluster.shared().faults.hold = 300;
     let at = (1 << 20) - 100;
     for round in 0..20_u8 {
@@ -389,7 +395,7 @@ async fn overlapping_writes_of_this_client_over_a_chunk_border_are_not_mixed() {
 async fn a_write_that_was_held_back_never_comes_after_a_later_one_of_the_same_bytes() {
     for hangs_up in [false, true] {
         let cluster = FakeCluster::start(1, 1).await;
-        let client = client(&cluster, patience());
+        let client = client(&cluster, timeouts());
         let usage = Usage::new();
         let connection = || {
             let volume = client.volume.volume();
@@ -418,17 +424,17 @@ async fn a_write_that_was_held_back_never_comes_after_a_later_one_of_the_same_by
 
 /// Devices remember a limited number of operations per client. A pinned low-water mark would block all other writes.
 #[tokio::test]
-async fn what_waits_in_a_full_pool_does_not_keep_the_devices_from_forgetting() {
+async fn writes_waiting_for_space_do_not_pin_the_low_water_mark() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = Arc::new(client(&cluster, patience()));
-    cluster.shared().room = 4096;
+    let client = Arc::new(client(&cluster, timeouts()));
+    cluster.shared().max_write_bytes = 4096;
     let write = |offset: u64, data: Vec<u8>| {
         let client = Arc::clone(&client);
         tokio::spawn(async move { client.write(offset, data).await })
     };
     // A write across two chunks, followed by an overlapping one.
     let full = write((1 << 20) - 8192, pattern(16384, 1));
-    while client.volume.volume().waiting_for_room() < 16384 {
+    while client.volume.volume().bytes_waiting_for_space() < 16384 {
         tokio::task::yield_now().await;
     }
     let behind = write((1 << 20) - 4096, pattern(4096, 2));
@@ -440,10 +446,10 @@ async fn what_waits_in_a_full_pool_does_not_keep_the_devices_from_forgetting() {
         client.write((5 << 20) + nth * 4096, pattern(4096, 3)).await.unwrap();
     }
     assert!(cluster.shared().highest_low_water.0 >= before.0 + 19, "only what runs is remembered");
-    cluster.shared().room = u32::MAX;
+    cluster.shared().max_write_bytes = u32::MAX;
     full.await.unwrap().unwrap();
     behind.await.unwrap().unwrap();
-    assert_eq!(client.volume.volume().waiting_for_room(), 0);
+    assert_eq!(client.volume.volume().bytes_waiting_for_space(), 0);
     let read = client.read((1 << 20) - 8192, 16384).await.unwrap();
     let expected = [&pattern(16384, 1)[..4096], &pattern(4096, 2), &pattern(16384, 1)[8192..]].concat();
     assert!(read == expected, "the later write won");
@@ -451,9 +457,9 @@ async fn what_waits_in_a_full_pool_does_not_keep_the_devices_from_forgetting() {
 }
 
 #[tokio::test]
-async fn an_open_volume_follows_its_name_and_place_and_its_requests_keep_theirs() {
+async fn an_open_volume_follows_a_new_name_and_layout_but_its_requests_keep_theirs() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, patience());
+    let client = client(&cluster, timeouts());
     client.write(0, pattern(4096, 1)).await.unwrap();
     let volume = client.volume.volume();
     let other = Layout { vtree: VtreeId(10), ..volume.spec().layout };
@@ -481,7 +487,7 @@ async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
     println!("PFLEX_SEED={seed}");
     let mut cluster = FakeCluster::start(2, seed).await;
     // Many requests are never answered here.
-    let client = Arc::new(client(&cluster, Patience { request_timeout: Duration::from_millis(300), ..patience() }));
+    let client = Arc::new(client(&cluster, IoTimeouts { request_timeout: Duration::from_millis(300), ..timeouts() }));
     cluster.shared().faults = faults;
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6 {
@@ -504,11 +510,11 @@ async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
                     cluster.promote_some(device, |pg| half == 2 || pg.index.0 / PG_COUNT % 2 == half);
                 }
                 if moves && random.random_range(0..15) == 0 && cluster.shared().pg_count < 4 * PG_COUNT {
-                    cluster.double();
+                    cluster.split_pgs();
                 }
                 if random.random_range(0..3) == 0 {
                     cluster.publish();
-                    client.told(cluster.shared().pg_count);
+                    client.set_pg_count(cluster.shared().pg_count);
                 }
                 if moves && random.random_range(0..10) == 0 {
                     let device = DeviceId(random.random_range(1..3));
@@ -532,8 +538,8 @@ async fn work(client: Arc<Client>, worker: u64, mut random: ChaCha8Rng) -> usize
             |version: u64| (worker * 1000 + round * 10 + version).to_le_bytes().repeat((2 * BLOCK / 8) as usize);
         if random.random() {
             // Abandon the write by dropping it after a random delay.
-            let patience = Duration::from_micros(random.random_range(0..5_000));
-            let _ = tokio::time::timeout(patience, client.write(offset, value(1))).await;
+            let timeouts = Duration::from_micros(random.random_range(0..5_000));
+            let _ = tokio::time::timeout(timeouts, client.write(offset, value(1))).await;
         }
         client.write(offset, value(2)).await.unwrap();
         for _ in 0..random.random_range(1..4) {
@@ -549,7 +555,7 @@ fn seed() -> u64 {
 }
 
 /// Whether a planted bug is detected. Detection depends on a real-time race, which a single run may miss.
-async fn is_found(faults: fn() -> Faults, count: fn(Findings) -> usize) -> bool {
+async fn is_bug_detected(faults: fn() -> Faults, count: fn(Findings) -> usize) -> bool {
     for seed in 0..10 {
         if count(torture(seed, faults(), false).await) > 0 {
             return true;
@@ -558,7 +564,7 @@ async fn is_found(faults: fn() -> Faults, count: fn(Findings) -> usize) -> bool 
     false
 }
 
-fn everything() -> Faults {
+fn all_faults() -> Faults {
     Faults {
         break_before: 10,
         break_after: 10,
@@ -574,26 +580,26 @@ fn everything() -> Faults {
 
 #[tokio::test]
 async fn under_all_faults_nothing_runs_twice_and_no_old_write_comes_back() {
-    assert_eq!(torture(seed(), everything(), true).await, Findings::default());
+    assert_eq!(torture(seed(), all_faults(), true).await, Findings::default());
 }
 
 #[tokio::test]
 async fn under_all_faults_on_several_threads_too() {
     let seed = seed();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let found = runtime.spawn(torture(seed, everything(), true)).await.unwrap();
+    let found = runtime.spawn(torture(seed, all_faults(), true)).await.unwrap();
     runtime.shutdown_background();
     assert_eq!(found, Findings::default());
 }
 
 #[tokio::test]
 async fn planted_bug_an_sds_that_forgets_operation_ids_is_found() {
-    let faults = || Faults { forgetful: true, break_after: 100, ..everything() };
-    assert!(is_found(faults, |found| found.executed_twice).await);
+    let faults = || Faults { ignore_operation_ids: true, break_after: 100, ..all_faults() };
+    assert!(is_bug_detected(faults, |found| found.executed_twice).await);
 }
 
 #[tokio::test]
 async fn planted_bug_an_sds_that_executes_what_a_newer_session_fenced_is_found() {
-    let faults = || Faults { ghosts: true, hold: 400, break_before: 40, ..everything() };
-    assert!(is_found(faults, |found| found.stale_reads).await);
+    let faults = || Faults { ignore_fencing: true, hold: 400, break_before: 40, ..all_faults() };
+    assert!(is_bug_detected(faults, |found| found.stale_reads).await);
 }

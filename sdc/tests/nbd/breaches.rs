@@ -9,16 +9,16 @@ use crate::device::{Server, is_closed};
 use crate::limits::resident_bytes;
 
 /// A well-behaved client that the offenders must not disturb.
-struct Witness(Client<TcpStream>);
+struct Bystander(Client<TcpStream>);
 
-impl Witness {
-    async fn of(server: &Server) -> Self {
+impl Bystander {
+    async fn connect(server: &Server) -> Self {
         let mut client = server.open(Form::Structured).await;
         assert_eq!(client.write(0, b"seen").await, 0);
         Self(client)
     }
 
-    async fn looks(&mut self) {
+    async fn check(&mut self) {
         assert_eq!(self.0.read(0, 4).await, b"seen");
     }
 }
@@ -26,12 +26,12 @@ impl Witness {
 #[tokio::test]
 async fn wrong_magic_ends_that_connection_alone() {
     let server = Server::with_defaults().await;
-    let mut witness = Witness::of(&server).await;
+    let mut witness = Bystander::connect(&server).await;
     for bytes in [&b"IHAVEOPS\0\0\0\x03\0\0\0\0"[..], b"NBDMAGIC\0\0\0\x03\0\0\0\0", b"GET / HTTP/1.1\r\n\r\n"] {
         let mut client = Client::greet(server.stream().await, 3).await;
         client.stream.write_all(bytes).await.unwrap();
         assert!(is_closed(&mut client.stream).await, "{bytes:?}");
-        witness.looks().await;
+        witness.check().await;
     }
     // In the transmission phase, the magic of the other header form is wrong too.
     for (form, magic) in [
@@ -46,14 +46,14 @@ async fn wrong_magic_ends_that_connection_alone() {
         request[..4].copy_from_slice(&magic.to_be_bytes());
         client.stream.write_all(&request).await.unwrap();
         assert!(is_closed(&mut client.stream).await, "{form:?} {magic:#x}");
-        witness.looks().await;
+        witness.check().await;
     }
 }
 
 #[tokio::test]
 async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
     let server = Server::with_defaults().await;
-    let mut witness = Witness::of(&server).await;
+    let mut witness = Bystander::connect(&server).await;
     let before = resident_bytes();
     // Lengths inside an option that exceed it: of the name, of the info requests, of the queries.
     let mut client = Client::greet(server.stream().await, 3).await;
@@ -88,7 +88,7 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         let (_, request) = client.request(WRITE, flags, 0, length, &[]);
         client.stream.write_all(&request).await.unwrap();
         assert!(is_closed(&mut client.stream).await, "{form:?} {length}");
-        witness.looks().await;
+        witness.check().await;
     }
     // A huge length without a payload gets an error reply, and the connection stays open.
     let mut client = server.open(Form::Extended).await;
@@ -96,7 +96,7 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         assert_ne!(client.ask(kind, 0, 512, u64::MAX).await.error, 0, "{kind}");
     }
     assert_eq!(client.read(0, 4).await, b"seen");
-    witness.looks().await;
+    witness.check().await;
     let grown = resident_bytes().saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes");
 }

@@ -11,7 +11,7 @@ async fn fua_reaches_the_device_with_every_command_that_writes() {
     assert_eq!(client.answer().await.1.error, 0);
     assert_eq!(client.ask(TRIM, FUA, 0, 4096).await.error, 0);
     assert_eq!(client.ask(WRITE_ZEROES, FUA, 0, 4096).await.error, 0);
-    assert_eq!(server.asked(), ["write 0+4 Stable", "trim 0+4096 Stable", "zero 0+4096 Stable"]);
+    assert_eq!(server.take_requests(), ["write 0+4 Stable", "trim 0+4096 Stable", "zero 0+4096 Stable"]);
     for kind in [READ, CACHE, BLOCK_STATUS] {
         assert_eq!(client.ask(kind, FUA, 0, 4096).await.error, 0, "FUA is accepted with all commands");
     }
@@ -24,7 +24,7 @@ async fn a_write_with_fua_is_not_answered_before_the_device_has() {
     let mut client = server.open(Form::Simple).await;
     server.hold();
     client.send(WRITE, FUA, 0, 4, b"data").await;
-    while server.asked().is_empty() {
+    while server.take_requests().is_empty() {
         tokio::task::yield_now().await;
     }
     let early = tokio::time::timeout(std::time::Duration::from_millis(50), client.answer()).await;
@@ -72,7 +72,7 @@ async fn changes_of_a_read_only_export_are_eperm_and_nothing_reaches_the_device(
         }
         assert_eq!(client.ask(FLUSH, 0, 0, 0).await.error, 0);
     }
-    assert_eq!(server.asked(), ["flush", "flush", "flush"]);
+    assert_eq!(server.take_requests(), ["flush", "flush", "flush"]);
 }
 
 #[tokio::test]
@@ -115,7 +115,7 @@ async fn flush_covers_what_other_connections_were_answered() {
     assert!(writing.flags & (1 << 8) != 0, "CAN_MULTI_CONN");
     assert_eq!(writing.write(0, b"data").await, 0);
     assert_eq!(flushing.ask(FLUSH, 0, 0, 0).await.error, 0);
-    assert_eq!(server.asked(), ["write 0+4 Policy", "flush"], "one device for both, without a cache between");
+    assert_eq!(server.take_requests(), ["write 0+4 Policy", "flush"], "one device for both, without a cache between");
     assert_eq!(flushing.read(0, 4).await, b"data");
 }
 

@@ -92,7 +92,7 @@ impl Answer {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRequest {
     kind: u16,
     flags: u16,
     offset: u64,
@@ -106,7 +106,7 @@ pub(crate) struct Client<S> {
     pub(crate) size: u64,
     pub(crate) flags: u16,
     next: u64,
-    pending: HashMap<u64, Asked>,
+    pending: HashMap<u64, PendingRequest>,
     partial: HashMap<u64, Answer>,
     contexts: Vec<u32>,
     /// The longest reply chunk allowed: the advertised maximum payload plus a header.
@@ -236,7 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
         bytes.extend(payload);
         if kind != DISC {
-            self.pending.insert(cookie, Asked { kind, flags, offset, length });
+            self.pending.insert(cookie, PendingRequest { kind, flags, offset, length });
         }
         (cookie, bytes)
     }
@@ -366,7 +366,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Asserts the rules that apply to a complete reply.
-    fn check(&self, asked: Asked, answer: &Answer) {
+    fn check(&self, asked: PendingRequest, answer: &Answer) {
         if asked.kind == READ && answer.error == 0 {
             let mut parts: Vec<_> = answer.chunks.iter().map(extent_of).collect();
             parts.sort_unstable();

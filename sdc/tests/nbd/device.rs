@@ -24,7 +24,7 @@ pub(crate) struct Device {
     /// Each request briefly takes a permit, so a test blocks requests by removing all permits.
     pub(crate) gate: Semaphore,
     /// A description of each request received.
-    pub(crate) asked: Mutex<Vec<String>>,
+    pub(crate) requests: Mutex<Vec<String>>,
     /// If set, every request fails with this error.
     pub(crate) broken: Mutex<Option<IoError>>,
     /// The bytes reported as waiting for space in a full pool.
@@ -33,7 +33,7 @@ pub(crate) struct Device {
 
 impl Device {
     async fn pass(&self, what: String) -> Result<(), IoError> {
-        self.asked.lock().unwrap().push(what);
+        self.requests.lock().unwrap().push(what);
         drop(self.gate.acquire().await);
         self.broken.lock().unwrap().clone().map_or(Ok(()), Err)
     }
@@ -75,14 +75,14 @@ impl BlockBackend for Device {
         self.pass(format!("cache {}+{}", range.offset, range.length.0)).await
     }
 
-    async fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
+    async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
         self.pass(format!("extents {}+{}", range.offset, range.length.0)).await?;
-        self.memory.extents(range, most).await
+        self.memory.extents(range, max).await
     }
 }
 
 /// One device under two export names: `demo`, and the read-only `frozen`.
-pub(crate) struct Offer {
+pub(crate) struct FakeExports {
     pub(crate) device: Arc<Device>,
     pub(crate) size: AtomicU64,
     pub(crate) ended: CancellationToken,
@@ -90,7 +90,7 @@ pub(crate) struct Offer {
     pub(crate) listed: usize,
 }
 
-impl Exports for Offer {
+impl Exports for FakeExports {
     type Backend = Device;
 
     fn list(&self) -> Vec<ExportSummary> {
@@ -118,8 +118,8 @@ impl Exports for Offer {
 /// An NBD server over the fake device.
 pub(crate) struct Server {
     pub(crate) address: std::net::SocketAddr,
-    pub(crate) offer: Arc<Offer>,
-    pub(crate) nbd: NbdServer<Offer>,
+    pub(crate) exports: Arc<FakeExports>,
+    pub(crate) nbd: NbdServer<FakeExports>,
     pub(crate) shutdown: CancellationToken,
     pub(crate) task: tokio::task::JoinHandle<()>,
 }
@@ -129,11 +129,11 @@ impl Server {
         let device = Device {
             memory: MemoryBackend::new(ByteCount(SIZE)),
             gate: Semaphore::new(Semaphore::MAX_PERMITS),
-            asked: Mutex::default(),
+            requests: Mutex::default(),
             broken: Mutex::default(),
             waiting: AtomicUsize::new(0),
         };
-        let offer = Arc::new(Offer {
+        let exports = Arc::new(FakeExports {
             device: Arc::new(device),
             size: AtomicU64::new(SIZE),
             ended: CancellationToken::new(),
@@ -141,9 +141,9 @@ impl Server {
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, shutdown) = (listener.local_addr().unwrap(), CancellationToken::new());
-        let nbd = NbdServer::new(Arc::clone(&offer), limits);
+        let nbd = NbdServer::new(Arc::clone(&exports), limits);
         let task = tokio::spawn(nbd.clone().serve_tcp(listener, shutdown.clone()));
-        Self { address, offer, nbd, shutdown, task }
+        Self { address, exports, nbd, shutdown, task }
     }
 
     pub(crate) async fn with_defaults() -> Self {
@@ -163,25 +163,25 @@ impl Server {
     }
 
     /// Returns the requests that the device received since the last call.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut *self.offer.device.asked.lock().unwrap())
+    pub(crate) fn take_requests(&self) -> Vec<String> {
+        std::mem::take(&mut *self.exports.device.requests.lock().unwrap())
     }
 
     /// Waits until the device has received `count` more requests.
-    pub(crate) async fn has_begun(&self, mut count: usize) {
+    pub(crate) async fn wait_for_requests(&self, mut count: usize) {
         while count > 0 {
-            count = count.saturating_sub(self.asked().len());
+            count = count.saturating_sub(self.take_requests().len());
             tokio::task::yield_now().await;
         }
     }
 
     /// Blocks all new requests in the device.
     pub(crate) fn hold(&self) {
-        self.offer.device.gate.forget_permits(Semaphore::MAX_PERMITS);
+        self.exports.device.gate.forget_permits(Semaphore::MAX_PERMITS);
     }
 
-    pub(crate) fn let_go(&self) {
-        self.offer.device.gate.add_permits(1 << 20);
+    pub(crate) fn release(&self) {
+        self.exports.device.gate.add_permits(1 << 20);
     }
 }
 

@@ -15,20 +15,20 @@ async fn an_export_that_disappears_answers_what_runs_refuses_what_follows_and_cl
     for form in [Form::Simple, Form::Structured, Form::Extended] {
         let mut client = Client::open(server.stream().await, "demo", form).await;
         if form == Form::Simple {
-            server.asked();
+            server.take_requests();
         }
         server.hold();
         let running = client.send(WRITE, 0, 0, 4, b"data").await;
-        while server.asked().is_empty() {
+        while server.take_requests().is_empty() {
             tokio::task::yield_now().await;
         }
         if form == Form::Extended {
-            server.offer.ended.cancel();
+            server.exports.ended.cancel();
             let refused = client.send(READ, 0, 0, 512, &[]).await;
             let (cookie, answer) = client.answer().await;
             assert_eq!((cookie, answer.error), (refused, ESHUTDOWN));
         }
-        server.let_go();
+        server.release();
         let (cookie, answer) = client.answer().await;
         assert_eq!((cookie, answer.error), (running, 0), "what ran is answered as it went");
         if form == Form::Extended {
@@ -43,7 +43,7 @@ async fn an_export_that_disappears_answers_what_runs_refuses_what_follows_and_cl
 async fn a_device_that_is_unmapped_under_a_request_is_eshutdown() {
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Structured).await;
-    *server.offer.device.broken.lock().unwrap() = Some(pflex_sdc::block::IoError::Unmapped("volume demo".into()));
+    *server.exports.device.broken.lock().unwrap() = Some(pflex_sdc::block::IoError::Unmapped("volume demo".into()));
     for kind in [READ, TRIM, BLOCK_STATUS] {
         assert_eq!(client.ask(kind, 0, 0, 4096).await.error, ESHUTDOWN);
     }
@@ -62,7 +62,7 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
     }
     let mut idle = server.open(Form::Structured).await;
     let mut greeted = Client::greet(server.stream().await, 3).await;
-    server.has_begun(6).await;
+    server.wait_for_requests(6).await;
     server.shutdown.cancel();
     assert!(is_closed(&mut greeted.stream).await, "a handshake ends likewise");
     for (client, _) in &mut clients {
@@ -70,7 +70,7 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
         client.send(FLUSH, 0, 0, 0, &[]).await;
     }
     assert!(is_closed(&mut idle.stream).await);
-    server.let_go();
+    server.release();
     for (mut client, running) in clients {
         let mut answered = Vec::new();
         while let Some((cookie, answer)) = client.try_answer().await {
@@ -80,12 +80,12 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
         answered.sort_unstable();
         assert_eq!(answered, running);
     }
-    assert!(server.asked().is_empty(), "nor is anything else begun");
+    assert!(server.take_requests().is_empty(), "nor is anything else begun");
     server.task.await.unwrap();
 }
 
 #[tokio::test]
-async fn what_waits_for_room_when_the_server_ends_is_not_begun() {
+async fn requests_waiting_for_memory_are_not_started_at_shutdown() {
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Structured).await;
     server.hold();
@@ -93,14 +93,14 @@ async fn what_waits_for_room_when_the_server_ends_is_not_begun() {
     for nth in 0..3 {
         client.send(READ, 0, nth, 32 << 20, &[]).await;
     }
-    server.has_begun(2).await;
+    server.wait_for_requests(2).await;
     server.shutdown.cancel();
-    server.let_go();
+    server.release();
     for _ in 0..2 {
         assert_eq!(client.answer().await.1.error, 0);
     }
     assert!(is_closed(&mut client.stream).await);
-    assert!(server.asked().is_empty());
+    assert!(server.take_requests().is_empty());
 }
 
 #[tokio::test]
@@ -111,10 +111,10 @@ async fn what_does_not_finish_in_time_is_closed_without_an_answer() {
     // This reply exceeds the socket buffers, so it is only partly sent when the drain timeout expires.
     let sent = slow.send(READ, 0, 0, 32 << 20, &[]).await;
     slow.stream.peek(&mut [0]).await.unwrap();
-    server.asked();
+    server.take_requests();
     server.hold();
     waiting.send(WRITE, 0, 0, 4, b"data").await;
-    server.has_begun(1).await;
+    server.wait_for_requests(1).await;
     server.shutdown.cancel();
     server.task.await.unwrap();
     assert!(is_closed(&mut waiting.stream).await);
@@ -130,7 +130,7 @@ async fn a_device_that_goes_down_under_a_request_closes_its_connection_without_a
     let server = Server::with_defaults().await;
     for kind in [READ, TRIM, BLOCK_STATUS] {
         let mut client = server.open(Form::Structured).await;
-        *server.offer.device.broken.lock().unwrap() = Some(pflex_sdc::block::IoError::ShuttingDown);
+        *server.exports.device.broken.lock().unwrap() = Some(pflex_sdc::block::IoError::ShuttingDown);
         client.send(kind, 0, 0, 4096, &[]).await;
         assert!(is_closed(&mut client.stream).await);
     }
@@ -139,9 +139,9 @@ async fn a_device_that_goes_down_under_a_request_closes_its_connection_without_a
 #[tokio::test]
 async fn a_resize_is_seen_on_reconnect_and_an_open_connection_keeps_its_size() {
     let server = Server::with_defaults().await;
-    server.offer.size.store(SIZE / 2, Ordering::Relaxed);
+    server.exports.size.store(SIZE / 2, Ordering::Relaxed);
     let mut before = server.open(Form::Structured).await;
-    server.offer.size.store(SIZE, Ordering::Relaxed);
+    server.exports.size.store(SIZE, Ordering::Relaxed);
     let mut after = server.open(Form::Structured).await;
     assert_eq!((before.size, after.size), (SIZE / 2, SIZE));
     assert_eq!(before.ask(READ, 0, SIZE / 2, 512).await.error, EINVAL);

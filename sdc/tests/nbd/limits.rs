@@ -87,16 +87,16 @@ async fn a_trim_is_read_though_the_writes_before_it_wait_for_the_space_that_it_m
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Structured).await;
     server.hold();
-    server.offer.device.waiting.store(64 << 20, std::sync::atomic::Ordering::Relaxed);
+    server.exports.device.waiting.store(64 << 20, std::sync::atomic::Ordering::Relaxed);
     // Fill the connection's limit of bytes in flight.
     for nth in 0..2 {
         client.send(WRITE, 0, nth * (32 << 20), 32 << 20, &vec![1; 32 << 20]).await;
     }
-    server.has_begun(2).await;
+    server.wait_for_requests(2).await;
     client.send(WRITE, 0, 0, 32 << 20, &vec![2; 32 << 20]).await;
     client.send(TRIM, 0, 0, 4096, &[]).await;
-    server.has_begun(2).await;
-    server.let_go();
+    server.wait_for_requests(2).await;
+    server.release();
     for _ in 0..4 {
         assert_eq!(client.answer().await.1.error, 0);
     }

@@ -91,11 +91,11 @@ async fn an_error_of_the_device_is_eio_with_its_reason_and_the_connection_goes_o
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Structured).await;
     let broken = pflex_sdc::block::IoError::Failed("the cable is out".into());
-    *server.offer.device.broken.lock().unwrap() = Some(broken);
+    *server.exports.device.broken.lock().unwrap() = Some(broken);
     let answer = client.ask(READ, 0, 0, 512).await;
     assert_eq!((answer.error, &*answer.why), (EIO, "the cable is out"));
     assert_eq!(client.ask(WRITE_ZEROES, 0, 0, 512).await.error, EIO);
-    *server.offer.device.broken.lock().unwrap() = None;
+    *server.exports.device.broken.lock().unwrap() = None;
     assert_eq!(client.ask(READ, 0, 0, 512).await.error, 0);
 }
 
@@ -118,7 +118,7 @@ async fn requests_of_no_length_succeed_and_nobody_is_disconnected() {
             assert_eq!(client.ask(kind, 0, 0, 0).await.error, 0, "{form:?} {kind}");
         }
     }
-    assert!(server.asked().is_empty());
+    assert!(server.take_requests().is_empty());
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn cache_is_passed_on_and_rejects_flags_it_does_not_know() {
     let mut client = server.open(Form::Structured).await;
     assert!(client.flags & (1 << 10) != 0);
     assert_eq!(client.ask(CACHE, 0, 0, 4096).await.error, 0);
-    assert_eq!(server.asked(), ["cache 0+4096"]);
+    assert_eq!(server.take_requests(), ["cache 0+4096"]);
     assert_eq!(client.ask(CACHE, DF, 0, 4096).await.error, EINVAL);
 }
 

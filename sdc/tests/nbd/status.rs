@@ -70,6 +70,6 @@ async fn block_status_past_the_end_is_einval() {
 async fn allocation_that_cannot_be_known_is_data_and_never_a_hole() {
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Structured).await;
-    *server.offer.device.broken.lock().unwrap() = Some(pflex_sdc::block::IoError::Failed("no primary".into()));
+    *server.exports.device.broken.lock().unwrap() = Some(pflex_sdc::block::IoError::Failed("no primary".into()));
     assert_eq!(client.ask(BLOCK_STATUS, 0, 4096, 65536).await.extents(), [(65536, 0)]);
 }

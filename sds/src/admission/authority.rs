@@ -9,22 +9,22 @@ use pflex_proto::{
 };
 
 use super::{
-    freshness::Heard,
-    refused::{Flaw, Refused},
+    freshness::LeaderTime,
+    refused::{AdmissionError, TokenFault},
 };
 
 /// The inputs of an authorisation decision other than the token.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct AuthContext<'a> {
     /// The newest cluster map.
     pub(crate) map: &'a ClusterMap,
     /// The newest timestamp from an MDM leader. `None` before the first, and then nothing is admitted (S20).
-    pub(crate) heard: Option<Heard>,
+    pub(crate) leader_time: Option<LeaderTime>,
 }
 
 /// What a request wants to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Intent {
+pub(crate) enum IoIntent {
     /// Read data, or query whether any exists.
     Read,
     /// Change data.
@@ -35,11 +35,11 @@ pub(crate) enum Intent {
 
 /// A session's right to do IO: its token, signature already verified.
 #[derive(Clone, Debug)]
-pub(crate) struct Authority {
+pub(crate) struct Authorization {
     token: Token,
 }
 
-impl Authority {
+impl Authorization {
     /// Validates a token for a session of `sdc` in `process` on `volume`.
     ///
     /// # Errors
@@ -51,30 +51,31 @@ impl Authority {
         sdc: SdcId,
         process: ProcessId,
         volume: VolumeId,
-        now: Surroundings<'_>,
-    ) -> Result<Self, Refused> {
+        now: AuthContext<'_>,
+    ) -> Result<Self, AdmissionError> {
         if token.plan.is_some() {
             let what = format!("token {}: a per-IO token cannot open a session", token.id);
-            return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, what));
+            return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, what));
         }
-        Self::taken(token, cluster, (sdc, process), volume, now)
+        Self::validate(token, cluster, (sdc, process), volume, now)
     }
 
     /// Validates a per-IO token that was presented in the session authorised by `session` (S21).
     ///
     /// # Errors
     /// As [`Self::new`], and if the token is for another operation, device or incarnation.
-    pub(crate) fn of_operation(
+    pub(crate) fn for_operation(
         token: Token,
         session: &Self,
         own: Member,
         operation: OperationId,
-        now: Surroundings<'_>,
-    ) -> Result<Self, Refused> {
+        now: AuthContext<'_>,
+    ) -> Result<Self, AdmissionError> {
         let owner = &session.token;
         let id = token.id;
-        let no =
-            |what: &str| Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, format!("token {id}: {what}")));
+        let no = |what: &str| {
+            Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, format!("token {id}: {what}")))
+        };
         let Some(plan) = token.plan else { return no("not a per-IO token") };
         if plan.device != own.device {
             return no("issued for another device");
@@ -91,18 +92,22 @@ impl Authority {
             )
                 .into());
         }
-        Self::taken(token, owner.cluster, (owner.sdc, owner.process), owner.volume, now)
+        Self::validate(token, owner.cluster, (owner.sdc, owner.process), owner.volume, now)
     }
 
-    fn taken(
+    fn validate(
         token: Token,
         cluster: ClusterId,
         (sdc, process): (SdcId, ProcessId),
         volume: VolumeId,
-        now: Surroundings<'_>,
-    ) -> Result<Self, Refused> {
+        now: AuthContext<'_>,
+    ) -> Result<Self, AdmissionError> {
         let no = |what: &str| {
-            Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, format!("token {}: {what}", token.id)))
+            Err(AdmissionError::bad_token(
+                TokenFault::Foreign,
+                RefusalCode::NotAllowed,
+                format!("token {}: {what}", token.id),
+            ))
         };
         if token.cluster != cluster {
             return no("issued by another cluster");
@@ -113,10 +118,10 @@ impl Authority {
         if token.volume != volume {
             return no("issued for another volume");
         }
-        let authority = Self { token };
-        authority.is_in_force(now)?;
-        now.heard.map_or(Ok(()), |heard| heard.places(&authority.token))?;
-        Ok(authority)
+        let authorization = Self { token };
+        authorization.check_valid(now)?;
+        now.leader_time.map_or(Ok(()), |leader_time| leader_time.check_fresh(&authorization.token))?;
+        Ok(authorization)
     }
 
     /// The token.
@@ -128,14 +133,18 @@ impl Authority {
     ///
     /// # Errors
     /// If the token is expired or revoked, or this server cannot tell.
-    pub(crate) fn is_in_force<'a>(&self, now: Surroundings<'a>) -> Result<&'a VolumeInfo, Refused> {
-        let heard = now.heard.ok_or((
+    pub(crate) fn check_valid<'a>(&self, now: AuthContext<'a>) -> Result<&'a VolumeInfo, AdmissionError> {
+        let leader_time = now.leader_time.ok_or((
             RefusalCode::NotReady,
             "cannot check token expiry: this server has not reached an MDM leader since it started".into(),
         ))?;
         let id = self.token.id;
-        if heard.now() >= self.token.expires {
-            return Err(Refused::flawed(Flaw::Expired, RefusalCode::TokenExpired, format!("token {id} expired")));
+        if leader_time.now() >= self.token.expires {
+            return Err(AdmissionError::bad_token(
+                TokenFault::Expired,
+                RefusalCode::TokenExpired,
+                format!("token {id} expired"),
+            ));
         }
         let Some(volume) = now.map.volumes.get(&self.token.volume) else {
             // The volume was deleted, or is newer than this server's map. Either way the client gets a new token.
@@ -146,7 +155,11 @@ impl Authority {
                 .into());
         };
         if volume.epoch > self.token.volume_epoch {
-            return Err(Refused::flawed(Flaw::Revoked, RefusalCode::TokenExpired, format!("token {id} was revoked")));
+            return Err(AdmissionError::bad_token(
+                TokenFault::Revoked,
+                RefusalCode::TokenExpired,
+                format!("token {id} was revoked"),
+            ));
         }
         if volume.epoch < self.token.volume_epoch {
             return Err((
@@ -162,50 +175,50 @@ impl Authority {
     ///
     /// # Errors
     /// The reason for rejecting the IO.
-    pub(crate) fn allows(&self, io: &IoHeader, intent: Intent, now: Surroundings<'_>) -> Result<(), Refused> {
+    pub(crate) fn check_io(&self, io: &IoHeader, intent: IoIntent, now: AuthContext<'_>) -> Result<(), AdmissionError> {
         if !IS_CHECKED {
             return Ok(());
         }
-        let volume = self.is_in_force(now)?;
+        let volume = self.check_valid(now)?;
         if io.volume != self.token.volume {
             let why = "the session is for another volume";
-            return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, why));
+            return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, why));
         }
-        if !self.is_for(io, intent) {
+        if !self.matches_io(io, intent) {
             let why = format!("token {} was issued for another operation", self.token.id);
-            return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, why));
+            return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, why));
         }
-        Ok(self.covers(volume, io, intent, now)?)
+        Ok(self.check_scope(volume, io, intent, now)?)
     }
 
     /// Returns whether a per-IO token matches this IO's range and direction (S21). Always true for session tokens.
-    fn is_for(&self, io: &IoHeader, intent: Intent) -> bool {
+    fn matches_io(&self, io: &IoHeader, intent: IoIntent) -> bool {
         let from = u128::from(io.chunk.index.0) * u128::from(CHUNK_SIZE) + u128::from(io.offset);
         let range = (from, from + u128::from(io.length));
         let named = (u128::from(self.token.from.0), u128::from(self.token.to.0));
         let reads = self.token.rights == Rights::Read;
-        self.token.plan.is_none() || (named == range && reads == (intent == Intent::Read))
+        self.token.plan.is_none() || (named == range && reads == (intent == IoIntent::Read))
     }
 
     /// Checks the IO's access mode, range and placement against a valid token and its volume.
-    fn covers(
+    fn check_scope(
         &self,
         volume: &VolumeInfo,
         io: &IoHeader,
-        intent: Intent,
-        now: Surroundings<'_>,
+        intent: IoIntent,
+        now: AuthContext<'_>,
     ) -> Result<(), (RefusalCode, String)> {
-        if intent == Intent::Write && self.token.rights != Rights::ReadWrite {
+        if intent == IoIntent::Write && self.token.rights != Rights::ReadWrite {
             return Err((RefusalCode::NotAllowed, "the mapping is read-only".into()));
         }
         // Removing a right raises the volume's epoch, and this token has the epoch known here. So if the token names a
         // mapping or size that the map lacks, the map is behind.
         let behind = |what| Err((RefusalCode::NotReady, format!("this server's cluster map does not have {what} yet")));
         let mapped_rw = volume.mapping(self.token.sdc).is_some_and(|mapping| mapping.access == Access::ReadWrite);
-        if intent == Intent::Write && !mapped_rw {
+        if intent == IoIntent::Write && !mapped_rw {
             return behind("the read-write mapping");
         }
-        if intent == Intent::Flush {
+        if intent == IoIntent::Flush {
             return if (io.offset, io.length) != (0, 0) {
                 Err((RefusalCode::BadRange, "a flush must not have a range".into()))
             } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
@@ -251,7 +264,7 @@ impl Authority {
             return Err((RefusalCode::BadRequest, "the chunk does not belong to this volume".into()));
         }
         let here = now.map.pg_of(volume, io.chunk.index);
-        if here != Some(io.pg) && could_be(volume, io) {
+        if here != Some(io.pg) && may_map_to_pg(volume, io) {
             // Either the client or this server does not know of a PG split yet (S25).
             return Err((
                 RefusalCode::WrongEpoch,
@@ -266,7 +279,7 @@ impl Authority {
 }
 
 /// Returns whether the chunk maps to the named PG under any PG count.
-fn could_be(volume: &VolumeInfo, io: &IoHeader) -> bool {
+fn may_map_to_pg(volume: &VolumeInfo, io: &IoHeader) -> bool {
     let mut counts = (0..32).map(|exponent| 1 << exponent);
     io.pg.pool == volume.pool && counts.any(|count| pg_of(volume.vtree, io.chunk.index, count) == io.pg.index)
 }
@@ -281,10 +294,10 @@ pub(super) mod tests {
     use super::*;
 
     pub(crate) fn map(volume_epoch: u64) -> ClusterMap {
-        told(told_volume(volume_epoch))
+        map_with(volume_message(volume_epoch))
     }
 
-    fn told_volume(volume_epoch: u64) -> pb::Volume {
+    fn volume_message(volume_epoch: u64) -> pb::Volume {
         let mapping = pb::Mapping { sdc_id: 3, access: pb::Access::ReadWrite.into(), ..Default::default() };
         pb::Volume {
             id: 1,
@@ -298,7 +311,7 @@ pub(super) mod tests {
         }
     }
 
-    fn told(volume: pb::Volume) -> ClusterMap {
+    fn map_with(volume: pb::Volume) -> ClusterMap {
         ClusterMap::from_full(pb::ClusterMap {
             cluster_id: vec![9; 16],
             revision: 1,
@@ -328,8 +341,8 @@ pub(super) mod tests {
         }
     }
 
-    pub(crate) fn authority() -> Authority {
-        Authority { token: token() }
+    pub(crate) fn authorization() -> Authorization {
+        Authorization { token: token() }
     }
 
     fn io(chunk: u64, offset: u32, length: u32) -> IoHeader {
@@ -346,24 +359,28 @@ pub(super) mod tests {
     }
 
     fn check(token: Token, map: &ClusterMap, at: Option<u64>, io: &IoHeader, writes: bool) -> Option<RefusalCode> {
-        let heard = at.map(|at| Heard { stamp: LogTime(at), age: std::time::Duration::ZERO });
-        let now = Surroundings { map, heard };
-        let authority = Authority::new(token, map.cluster, SdcId(3), ProcessId::from_bytes([1; 16]), VolumeId(1), now);
-        let intent = if writes { Intent::Write } else { Intent::Read };
-        authority.and_then(|authority| authority.allows(io, intent, now)).err().map(|refused| refused.code)
+        let leader_time = at.map(|at| LeaderTime { stamp: LogTime(at), age: std::time::Duration::ZERO });
+        let now = AuthContext { map, leader_time };
+        let authorization =
+            Authorization::new(token, map.cluster, SdcId(3), ProcessId::from_bytes([1; 16]), VolumeId(1), now);
+        let intent = if writes { IoIntent::Write } else { IoIntent::Read };
+        authorization
+            .and_then(|authorization| authorization.check_io(io, intent, now))
+            .err()
+            .map(|refused| refused.code)
     }
 
     #[test]
     fn a_flush_names_a_placement_group_and_no_range() {
-        let (map, heard) = (map(1), Some(Heard { stamp: LogTime(10), age: std::time::Duration::ZERO }));
-        let now = Surroundings { map: &map, heard };
+        let (map, leader_time) = (map(1), Some(LeaderTime { stamp: LogTime(10), age: std::time::Duration::ZERO }));
+        let now = AuthContext { map: &map, leader_time };
         let flush = IoHeader { chunk: ChunkId::default(), ..io(0, 0, 0) };
-        let allowed = |io| authority().allows(&io, Intent::Flush, now).map_err(|refused| refused.code);
+        let allowed = |io| authorization().check_io(&io, IoIntent::Flush, now).map_err(|refused| refused.code);
         assert_eq!(allowed(flush), Ok(()));
         assert_eq!(allowed(IoHeader { length: 1, ..flush }), Err(RefusalCode::BadRange));
         assert_eq!(allowed(IoHeader { pg: Default::default(), ..flush }), Err(RefusalCode::BadRequest));
         assert_eq!(allowed(IoHeader { volume: VolumeId(2), ..flush }), Err(RefusalCode::NotAllowed));
-        let read = authority().allows(&flush, Intent::Read, now).map_err(|refused| refused.code);
+        let read = authorization().check_io(&flush, IoIntent::Read, now).map_err(|refused| refused.code);
         assert_eq!(read, Err(RefusalCode::BadRange), "nothing else is without a range");
     }
 
@@ -375,10 +392,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_right_that_is_newer_than_the_map_is_waited_for_and_not_refused() {
+    fn a_token_newer_than_the_map_is_retried_not_rejected() {
         let unmapped = |mappings| {
-            let volume = pb::Volume { mappings, ..told_volume(1) };
-            told(volume)
+            let volume = pb::Volume { mappings, ..volume_message(1) };
+            map_with(volume)
         };
         let read_only = pb::Mapping { sdc_id: 3, access: pb::Access::ReadOnly.into(), ..Default::default() };
         for map in [unmapped(vec![]), unmapped(vec![read_only])] {

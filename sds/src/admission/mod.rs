@@ -2,7 +2,7 @@
 //!
 //! A request is admitted if its MAC verifies under its session's key, its sequence number is higher than the session's
 //! last, its session has the newest generation of that SDC and volume (S9), and its token still allows it
-//! ([`Authority::allows`], checked again after a read's data is fetched, S20). A session opens only if the token is
+//! ([`Authorization::check_io`], checked again after a read's data is fetched, S20). A session opens only if the token is
 //! consistent with a recent MDM timestamp, which bounds the delay of a revocation that this server misses
 //! ([`freshness`]). In per-io mode, each request carries its own single-use token ([`used`], S21).
 //!
@@ -17,10 +17,10 @@ mod refused;
 mod sessions;
 mod used;
 
-pub(crate) use authority::{Authority, Intent, Surroundings};
-pub(crate) use freshness::{HEARD_WITHIN, Heard, STAMP_DELAY};
-pub(crate) use refused::{BadTokens, Flaw, Refused, Source, told};
+pub(crate) use authority::{AuthContext, Authorization, IoIntent};
+pub(crate) use freshness::{LeaderTime, MAX_STAMP_DELAY, MAX_TIMESTAMP_AGE};
+pub(crate) use refused::{AdmissionError, BadTokens, Source, TokenFault, to_proto};
 pub(crate) use sessions::{ConnectionId, Sessions};
 
 #[cfg(test)]
-pub(crate) use authority::tests::{authority as test_authority, map as test_map};
+pub(crate) use authority::tests::{authorization as test_authority, map as test_map};

@@ -17,7 +17,7 @@ const MAX_SOURCES: usize = 256;
 
 /// What is wrong with a token, or with a request under one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Flaw {
+pub(crate) enum TokenFault {
     /// The signature or MAC does not match, or the token is malformed.
     Forged,
     /// The token has expired.
@@ -34,23 +34,23 @@ pub(crate) enum Flaw {
 
 /// A rejection: the error for the client, and the token's flaw if that was the cause.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Refused {
+pub(crate) struct AdmissionError {
     pub(crate) code: RefusalCode,
     pub(crate) why: String,
-    pub(crate) flaw: Option<Flaw>,
+    pub(crate) fault: Option<TokenFault>,
 }
 
-impl Refused {
+impl AdmissionError {
     /// Creates a rejection caused by a bad token.
-    pub(crate) fn flawed(flaw: Flaw, code: RefusalCode, why: impl Into<String>) -> Self {
-        Self { code, why: why.into(), flaw: Some(flaw) }
+    pub(crate) fn bad_token(fault: TokenFault, code: RefusalCode, why: impl Into<String>) -> Self {
+        Self { code, why: why.into(), fault: Some(fault) }
     }
 }
 
 /// Creates a rejection that is not caused by a bad token.
-impl From<(RefusalCode, String)> for Refused {
+impl From<(RefusalCode, String)> for AdmissionError {
     fn from((code, why): (RefusalCode, String)) -> Self {
-        Self { code, why, flaw: None }
+        Self { code, why, fault: None }
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Source {
 
 /// Rejection counts by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Flaws {
+pub(crate) struct FaultCounts {
     pub(crate) forged: u64,
     pub(crate) expired: u64,
     pub(crate) revoked: u64,
@@ -73,23 +73,23 @@ pub(crate) struct Flaws {
     pub(crate) unknown_key: u64,
 }
 
-impl Flaws {
-    fn note(&mut self, flaw: Flaw) {
-        let count = match flaw {
-            Flaw::Forged => &mut self.forged,
-            Flaw::Expired => &mut self.expired,
-            Flaw::Revoked => &mut self.revoked,
-            Flaw::Replayed => &mut self.replayed,
-            Flaw::Foreign => &mut self.foreign,
-            Flaw::UnknownKey => &mut self.unknown_key,
+impl FaultCounts {
+    fn record(&mut self, fault: TokenFault) {
+        let count = match fault {
+            TokenFault::Forged => &mut self.forged,
+            TokenFault::Expired => &mut self.expired,
+            TokenFault::Revoked => &mut self.revoked,
+            TokenFault::Replayed => &mut self.replayed,
+            TokenFault::Foreign => &mut self.foreign,
+            TokenFault::UnknownKey => &mut self.unknown_key,
         };
         *count = count.saturating_add(1);
     }
 }
 
 /// Converts one source's counts into the report for the MDM. The shared counter has no address.
-pub(crate) fn told((source, flaws): (Option<Source>, Flaws)) -> pb::BadTokens {
-    let Flaws { forged, expired, revoked, replayed, foreign, unknown_key } = flaws;
+pub(crate) fn to_proto((source, counts): (Option<Source>, FaultCounts)) -> pb::BadTokens {
+    let FaultCounts { forged, expired, revoked, replayed, foreign, unknown_key } = counts;
     pb::BadTokens {
         sdc_id: source.map_or(0, |source| source.sdc.get()),
         address: source.map_or_else(String::new, |source| source.address.to_canonical().to_string()),
@@ -105,27 +105,27 @@ pub(crate) fn told((source, flaws): (Option<Source>, Flaws)) -> pb::BadTokens {
 /// One device's rejections since its last report.
 #[derive(Debug, Default)]
 pub(crate) struct BadTokens {
-    by_source: BTreeMap<Source, Flaws>,
-    others: Flaws,
+    by_source: BTreeMap<Source, FaultCounts>,
+    others: FaultCounts,
 }
 
 impl BadTokens {
     /// Counts one rejection. `source` is `None` if the sender's address is not known any more.
-    pub(crate) fn note(&mut self, source: Option<Source>, flaw: Flaw) {
+    pub(crate) fn record(&mut self, source: Option<Source>, fault: TokenFault) {
         let room = self.by_source.len() < MAX_SOURCES;
         match source {
             Some(source) if room || self.by_source.contains_key(&source) => {
-                self.by_source.entry(source).or_default().note(flaw);
+                self.by_source.entry(source).or_default().record(fault);
             }
-            Some(_) | None => self.others.note(flaw),
+            Some(_) | None => self.others.record(fault),
         }
     }
 
     /// Returns and resets all counts. The shared counter has `None` as its source.
-    pub(crate) fn take(&mut self) -> Vec<(Option<Source>, Flaws)> {
+    pub(crate) fn drain(&mut self) -> Vec<(Option<Source>, FaultCounts)> {
         let others = std::mem::take(&mut self.others);
-        let known = std::mem::take(&mut self.by_source).into_iter().map(|(source, flaws)| (Some(source), flaws));
-        known.chain((others != Flaws::default()).then_some((None, others))).collect()
+        let known = std::mem::take(&mut self.by_source).into_iter().map(|(source, counts)| (Some(source), counts));
+        known.chain((others != FaultCounts::default()).then_some((None, others))).collect()
     }
 }
 
@@ -140,27 +140,37 @@ mod tests {
     #[test]
     fn each_kind_and_source_has_its_count() {
         let mut bad = BadTokens::default();
-        for flaw in [Flaw::Forged, Flaw::Expired, Flaw::Revoked, Flaw::Replayed, Flaw::Foreign, Flaw::UnknownKey] {
-            bad.note(source(1, 1), flaw);
+        for fault in [
+            TokenFault::Forged,
+            TokenFault::Expired,
+            TokenFault::Revoked,
+            TokenFault::Replayed,
+            TokenFault::Foreign,
+            TokenFault::UnknownKey,
+        ] {
+            bad.record(source(1, 1), fault);
         }
-        bad.note(source(1, 1), Flaw::Forged);
-        bad.note(source(1, 2), Flaw::Replayed);
-        let first = Flaws { forged: 2, expired: 1, revoked: 1, replayed: 1, foreign: 1, unknown_key: 1 };
-        let second = Flaws { replayed: 1, ..Flaws::default() };
-        assert_eq!(bad.take(), [(source(1, 1), first), (source(1, 2), second)]);
-        assert_eq!(bad.take(), [], "a report begins the count anew");
+        bad.record(source(1, 1), TokenFault::Forged);
+        bad.record(source(1, 2), TokenFault::Replayed);
+        let first = FaultCounts { forged: 2, expired: 1, revoked: 1, replayed: 1, foreign: 1, unknown_key: 1 };
+        let second = FaultCounts { replayed: 1, ..FaultCounts::default() };
+        assert_eq!(bad.drain(), [(source(1, 1), first), (source(1, 2), second)]);
+        assert_eq!(bad.drain(), [], "a report begins the count anew");
     }
 
     #[test]
     fn sources_beyond_the_bound_are_counted_as_one() {
         let mut bad = BadTokens::default();
         for sdc in 0..10_000 {
-            bad.note(source(sdc, 1), Flaw::Forged);
+            bad.record(source(sdc, 1), TokenFault::Forged);
         }
-        bad.note(source(0, 1), Flaw::Forged);
-        let taken = bad.take();
+        bad.record(source(0, 1), TokenFault::Forged);
+        let taken = bad.drain();
         assert_eq!(taken.len(), MAX_SOURCES + 1);
         assert_eq!(taken[0].1.forged, 2, "who is in the table stays in it");
-        assert_eq!(taken[MAX_SOURCES], (None, Flaws { forged: 10_000 - MAX_SOURCES as u64, ..Flaws::default() }));
+        assert_eq!(
+            taken[MAX_SOURCES],
+            (None, FaultCounts { forged: 10_000 - MAX_SOURCES as u64, ..FaultCounts::default() })
+        );
     }
 }

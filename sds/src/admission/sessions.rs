@@ -9,9 +9,9 @@ use pflex_proto::{
 };
 
 use super::{
-    authority::{Authority, Intent, Surroundings},
+    authority::{AuthContext, Authorization, IoIntent},
     generations::{Generations, Superseded},
-    refused::{Flaw, Refused},
+    refused::{AdmissionError, TokenFault},
     used::UsedTokens,
 };
 
@@ -23,14 +23,14 @@ const MAX_SESSIONS_PER_CONNECTION: usize = 8192;
 pub(crate) struct ConnectionId(pub(crate) u64);
 
 /// Session ids are unique across connections, but a session is valid only on its own connection.
-type SessionKeyed = (ConnectionId, SessionId);
+type ScopedSessionId = (ConnectionId, SessionId);
 
 #[derive(Debug)]
 struct Session {
     sdc: SdcId,
     volume: VolumeId,
     generation: Generation,
-    authority: Authority,
+    authorization: Authorization,
     key: SessionKey,
     last_sequence: u64,
     /// The session that this one renews, which is closed at this one's first request.
@@ -39,12 +39,12 @@ struct Session {
 
 /// The result of opening a session.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct OpenedSession {
     /// The new session's id.
     pub(crate) session: SessionId,
     /// Set if older generations of this SDC and volume were superseded. Their queued requests must be ordered or
     /// discarded before the reply is sent (S9).
-    pub(crate) retires: Option<(SdcId, VolumeId)>,
+    pub(crate) supersedes: Option<(SdcId, VolumeId)>,
 }
 
 /// The session table of one device.
@@ -53,7 +53,7 @@ pub(crate) struct Sessions {
     cluster: ClusterId,
     own: Member,
     secrets: Vec<Secret>,
-    open: HashMap<SessionKeyed, Session>,
+    open: HashMap<ScopedSessionId, Session>,
     generations: Generations,
     used: UsedTokens,
     next: SessionId,
@@ -87,13 +87,14 @@ impl Sessions {
         (sdc, process): (SdcId, ProcessId),
         request: &OpenSession,
         nonce: &[u8; 16],
-        now: Surroundings<'_>,
-    ) -> Result<Opened, Refused> {
-        let (token, token_key) = token::verify(&request.token, &self.secrets).map_err(|error| unverified(&error))?;
-        let authority = Authority::new(token, self.cluster, sdc, process, request.volume, now)?;
+        now: AuthContext<'_>,
+    ) -> Result<OpenedSession, AdmissionError> {
+        let (token, token_key) =
+            token::verify(&request.token, &self.secrets).map_err(|error| verification_error(&error))?;
+        let authorization = Authorization::new(token, self.cluster, sdc, process, request.volume, now)?;
         if request.generation.process != process {
             let why = "the session generation belongs to another process";
-            return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAuthentic, why));
+            return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAuthentic, why));
         }
         if let Some(old) = request.renews {
             let known = self.open.get(&(connection, old));
@@ -118,13 +119,13 @@ impl Sessions {
             sdc,
             volume: request.volume,
             generation: request.generation,
-            authority,
+            authorization,
             key: token_key.session_key(nonce, &request.generation, self.own.device),
             last_sequence: 0,
             replaces: request.renews,
         };
         self.open.insert((connection, session), opened);
-        Ok(Opened { session, retires: retires.then_some((sdc, request.volume)) })
+        Ok(OpenedSession { session, supersedes: retires.then_some((sdc, request.volume)) })
     }
 
     /// Admits a request that is authentic, in sequence, of the newest generation, and allowed by its token. `opens`
@@ -137,37 +138,37 @@ impl Sessions {
         &mut self,
         connection: ConnectionId,
         io: &IoHeader,
-        intent: Intent,
+        intent: IoIntent,
         brings: Option<(&[u8], OperationId)>,
         opens: impl FnOnce(&SessionKey) -> bool,
-        now: Surroundings<'_>,
-    ) -> Result<(SdcId, Authority), Refused> {
+        now: AuthContext<'_>,
+    ) -> Result<(SdcId, Authorization), AdmissionError> {
         let no_session = || (RefusalCode::NoSession, format!("there is no session {}", io.session));
         let session = self.open.get_mut(&(connection, io.session)).ok_or_else(no_session)?;
         if !opens(&session.key) {
             let why = "the request's MAC does not match";
-            return Err(Refused::flawed(Flaw::Forged, RefusalCode::NotAuthentic, why));
+            return Err(AdmissionError::bad_token(TokenFault::Forged, RefusalCode::NotAuthentic, why));
         }
         if io.session_sequence <= session.last_sequence {
             let why = "replayed request: its sequence number was already used";
-            return Err(Refused::flawed(Flaw::Replayed, RefusalCode::NotAuthentic, why));
+            return Err(AdmissionError::bad_token(TokenFault::Replayed, RefusalCode::NotAuthentic, why));
         }
         session.last_sequence = io.session_sequence;
         if !self.generations.is_newest(session.sdc, session.volume, session.generation) {
             return Err((RefusalCode::StaleGeneration, "this session was superseded by a newer one".into()).into());
         }
-        let authority = match brings {
-            None => session.authority.clone(),
+        let authorization = match brings {
+            None => session.authorization.clone(),
             Some((signed, operation)) => {
-                let (token, _) = token::verify(signed, &self.secrets).map_err(|error| unverified(&error))?;
-                Authority::of_operation(token, &session.authority, self.own, operation, now)?
+                let (token, _) = token::verify(signed, &self.secrets).map_err(|error| verification_error(&error))?;
+                Authorization::for_operation(token, &session.authorization, self.own, operation, now)?
             }
         };
-        authority.allows(io, intent, now)?;
+        authorization.check_io(io, intent, now)?;
         if brings.is_some() {
-            self.used.take(authority.token(), now.heard)?;
+            self.used.mark_used(authorization.token(), now.leader_time)?;
         }
-        let admitted = (session.sdc, authority);
+        let admitted = (session.sdc, authorization);
         if let Some(old) = session.replaces.take() {
             self.open.remove(&(connection, old));
         }
@@ -186,12 +187,12 @@ impl Sessions {
     }
 }
 
-fn unverified(error: &TokenError) -> Refused {
-    let (flaw, code) = match error {
-        TokenError::UnknownKey(_) => (Flaw::UnknownKey, RefusalCode::NotReady),
-        TokenError::Malformed(_) | TokenError::BadSignature => (Flaw::Forged, RefusalCode::NotAuthentic),
+fn verification_error(error: &TokenError) -> AdmissionError {
+    let (fault, code) = match error {
+        TokenError::UnknownKey(_) => (TokenFault::UnknownKey, RefusalCode::NotReady),
+        TokenError::Malformed(_) | TokenError::BadSignature => (TokenFault::Forged, RefusalCode::NotAuthentic),
     };
-    Refused::flawed(flaw, code, error.to_string())
+    AdmissionError::bad_token(fault, code, error.to_string())
 }
 
 #[cfg(test)]
@@ -207,12 +208,12 @@ mod tests {
     use super::*;
     use crate::admission::{
         authority::tests::{map, token},
-        freshness::Heard,
+        freshness::LeaderTime,
     };
 
     const CONNECTION: ConnectionId = ConnectionId(1);
     const OWN: Member = Member { device: DeviceId(1), sds: SdsId(1), incarnation: Incarnation(4) };
-    const HEARD: Heard = Heard { stamp: LogTime(1), age: std::time::Duration::ZERO };
+    const LEADER_TIME: LeaderTime = LeaderTime { stamp: LogTime(1), age: std::time::Duration::ZERO };
 
     fn process() -> ProcessId {
         ProcessId::from_bytes([1; 16])
@@ -244,53 +245,53 @@ mod tests {
     #[test]
     fn a_request_is_admitted_once_under_its_own_session() {
         let map = map(1);
-        let now = Surroundings { map: &map, heard: Some(HEARD) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
         let mut sessions = Sessions::new(map.cluster, OWN);
         let (open, _) = request(1);
         let refused = sessions.open(CONNECTION, (SdcId(3), process()), &open, &[0; 16], now).unwrap_err();
         assert_eq!(refused.code, RefusalCode::NotReady, "the signing key is not known yet");
-        assert_eq!(refused.flaw, Some(Flaw::UnknownKey));
+        assert_eq!(refused.fault, Some(TokenFault::UnknownKey));
         sessions.set_secrets(vec![secret()]);
         let opened = sessions.open(CONNECTION, (SdcId(3), process()), &open, &[0; 16], now).unwrap();
         let io = io(opened.session, 1);
         let mut admit = |connection, authentic| {
-            let admitted = sessions.admit(connection, &io, Intent::Write, None, |_| authentic, now);
-            admitted.map(|(sdc, _)| sdc).map_err(|refused| (refused.code, refused.flaw))
+            let admitted = sessions.admit(connection, &io, IoIntent::Write, None, |_| authentic, now);
+            admitted.map(|(sdc, _)| sdc).map_err(|refused| (refused.code, refused.fault))
         };
         assert_eq!(admit(ConnectionId(2), true), Err((RefusalCode::NoSession, None)), "another connection");
-        assert_eq!(admit(CONNECTION, false), Err((RefusalCode::NotAuthentic, Some(Flaw::Forged))));
+        assert_eq!(admit(CONNECTION, false), Err((RefusalCode::NotAuthentic, Some(TokenFault::Forged))));
         assert_eq!(admit(CONNECTION, true), Ok(SdcId(3)));
-        assert_eq!(admit(CONNECTION, true), Err((RefusalCode::NotAuthentic, Some(Flaw::Replayed))), "replayed");
+        assert_eq!(admit(CONNECTION, true), Err((RefusalCode::NotAuthentic, Some(TokenFault::Replayed))), "replayed");
     }
 
     #[test]
     fn a_newer_generation_ends_older_sessions() {
         let map = map(1);
-        let now = Surroundings { map: &map, heard: Some(HEARD) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
         let mut sessions = Sessions::new(map.cluster, OWN);
         sessions.set_secrets(vec![secret()]);
         let old = sessions.open(CONNECTION, (SdcId(3), process()), &request(1).0, &[0; 16], now).unwrap();
         let new = sessions.open(ConnectionId(2), (SdcId(3), process()), &request(2).0, &[1; 16], now).unwrap();
-        assert_eq!(new.retires, Some((SdcId(3), VolumeId(1))));
-        let late = sessions.admit(CONNECTION, &io(old.session, 1), Intent::Write, None, |_| true, now).unwrap_err();
-        assert_eq!((late.code, late.flaw), (RefusalCode::NoSession, None));
+        assert_eq!(new.supersedes, Some((SdcId(3), VolumeId(1))));
+        let late = sessions.admit(CONNECTION, &io(old.session, 1), IoIntent::Write, None, |_| true, now).unwrap_err();
+        assert_eq!((late.code, late.fault), (RefusalCode::NoSession, None));
         let reopened = sessions.open(CONNECTION, (SdcId(3), process()), &request(1).0, &[2; 16], now).unwrap_err();
-        assert_eq!((reopened.code, reopened.flaw), (RefusalCode::StaleGeneration, None), "an old life is no forger");
+        assert_eq!((reopened.code, reopened.fault), (RefusalCode::StaleGeneration, None), "an old life is no forger");
     }
 
     #[test]
     fn a_replaced_session_lasts_until_the_first_request_in_the_new_one() {
         let map = map(1);
-        let now = Surroundings { map: &map, heard: Some(HEARD) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
         let mut sessions = Sessions::new(map.cluster, OWN);
         sessions.set_secrets(vec![secret()]);
         let (mut open, _) = request(1);
         let first = sessions.open(CONNECTION, (SdcId(3), process()), &open, &[0; 16], now).unwrap().session;
         open.renews = Some(first);
         let second = sessions.open(CONNECTION, (SdcId(3), process()), &open, &[1; 16], now).unwrap();
-        assert_eq!(second.retires, None);
+        assert_eq!(second.supersedes, None);
         let mut admit = |session, sequence| {
-            let admitted = sessions.admit(CONNECTION, &io(session, sequence), Intent::Write, None, |_| true, now);
+            let admitted = sessions.admit(CONNECTION, &io(session, sequence), IoIntent::Write, None, |_| true, now);
             admitted.map(|(sdc, _)| sdc).map_err(|refused| refused.code)
         };
         assert_eq!(admit(first, 1), Ok(SdcId(3)), "sent before the new session was known");
@@ -299,9 +300,9 @@ mod tests {
     }
 
     #[test]
-    fn in_per_io_mode_each_request_brings_its_own_token_and_once() {
+    fn in_per_io_mode_each_request_needs_its_own_single_use_token() {
         let map = map(1);
-        let now = Surroundings { map: &map, heard: Some(HEARD) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
         let mut sessions = Sessions::new(map.cluster, OWN);
         sessions.set_secrets(vec![secret()]);
         let (mut request, _) = request(1);
@@ -317,10 +318,14 @@ mod tests {
             let signed = token.map(|token| secret().sign(token).0);
             let brings = signed.as_deref().map(|signed| (signed, OperationId(7)));
             let admitted = sessions.admit(CONNECTION, &io(opened.session, sequence), intent, brings, |_| true, now);
-            admitted.map(|(_, authority)| authority.token().id).map_err(|refused| refused.code)
+            admitted.map(|(_, authorization)| authorization.token().id).map_err(|refused| refused.code)
         };
-        assert_eq!(ask(&mut sessions, None, Intent::Write), Err(RefusalCode::NoOperationToken));
-        assert_eq!(ask(&mut sessions, Some(&per_io), Intent::Write), Err(RefusalCode::NotAllowed), "the session's own");
+        assert_eq!(ask(&mut sessions, None, IoIntent::Write), Err(RefusalCode::NoOperationToken));
+        assert_eq!(
+            ask(&mut sessions, Some(&per_io), IoIntent::Write),
+            Err(RefusalCode::NotAllowed),
+            "the session's own"
+        );
         let wrong = |token: Token| (token, RefusalCode::NotAllowed);
         let with = |plan| Token { plan: Some(plan), ..write.clone() };
         for (token, code) in [
@@ -333,15 +338,15 @@ mod tests {
             (with(Plan { incarnation: Incarnation(3), ..plan }), RefusalCode::NotReady),
             (Token { expires: LogTime(1), ..write.clone() }, RefusalCode::TokenExpired),
         ] {
-            assert_eq!(ask(&mut sessions, Some(&token), Intent::Write), Err(code), "{token:?}");
+            assert_eq!(ask(&mut sessions, Some(&token), IoIntent::Write), Err(code), "{token:?}");
         }
-        assert_eq!(ask(&mut sessions, Some(&write), Intent::Write), Ok(TokenId(9)));
-        assert_eq!(ask(&mut sessions, Some(&write), Intent::Write), Err(RefusalCode::NotAllowed), "it was used");
-        assert_eq!(ask(&mut sessions, Some(&write), Intent::Read), Err(RefusalCode::NotAllowed));
-        assert_eq!(ask(&mut sessions, Some(&read), Intent::Read), Ok(TokenId(10)));
+        assert_eq!(ask(&mut sessions, Some(&write), IoIntent::Write), Ok(TokenId(9)));
+        assert_eq!(ask(&mut sessions, Some(&write), IoIntent::Write), Err(RefusalCode::NotAllowed), "it was used");
+        assert_eq!(ask(&mut sessions, Some(&write), IoIntent::Read), Err(RefusalCode::NotAllowed));
+        assert_eq!(ask(&mut sessions, Some(&read), IoIntent::Read), Ok(TokenId(10)));
         let forged = [secret().sign(&read).0, vec![0]].concat();
         let brings = Some((&forged[..], OperationId(7)));
-        let refused = sessions.admit(CONNECTION, &io(opened.session, 99), Intent::Read, brings, |_| true, now);
-        assert_eq!(refused.unwrap_err().flaw, Some(Flaw::Forged));
+        let refused = sessions.admit(CONNECTION, &io(opened.session, 99), IoIntent::Read, brings, |_| true, now);
+        assert_eq!(refused.unwrap_err().fault, Some(TokenFault::Forged));
     }
 }

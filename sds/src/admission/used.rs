@@ -14,8 +14,8 @@ use pflex_proto::{
 };
 
 use super::{
-    freshness::Heard,
-    refused::{Flaw, Refused},
+    freshness::LeaderTime,
+    refused::{AdmissionError, TokenFault},
 };
 
 /// Maximum tokens kept: 16,000 operations a second for a minute, about 50 MiB.
@@ -31,12 +31,12 @@ pub(super) struct UsedTokens {
     order: VecDeque<(LogTime, TokenId, SdcId)>,
     /// The number of entries per SDC; never zero.
     by_sdc: HashMap<SdcId, usize>,
-    room: usize,
+    capacity: usize,
 }
 
 impl Default for UsedTokens {
     fn default() -> Self {
-        Self { ids: HashSet::new(), order: VecDeque::new(), by_sdc: HashMap::new(), room: MAX_USED }
+        Self { ids: HashSet::new(), order: VecDeque::new(), by_sdc: HashMap::new(), capacity: MAX_USED }
     }
 }
 
@@ -45,14 +45,14 @@ impl UsedTokens {
     ///
     /// # Errors
     /// If the token was used before; `Busy` if its SDC already holds as many entries as remain free.
-    pub(super) fn take(&mut self, token: &Token, heard: Option<Heard>) -> Result<(), Refused> {
-        self.prune(heard);
+    pub(super) fn mark_used(&mut self, token: &Token, leader_time: Option<LeaderTime>) -> Result<(), AdmissionError> {
+        self.prune(leader_time);
         if self.ids.contains(&token.id) {
             let why = format!("token {} was already used", token.id);
-            return Err(Refused::flawed(Flaw::Replayed, RefusalCode::NotAllowed, why));
+            return Err(AdmissionError::bad_token(TokenFault::Replayed, RefusalCode::NotAllowed, why));
         }
         let own = self.by_sdc.get(&token.sdc).copied().unwrap_or(0);
-        let left = self.room - self.ids.len();
+        let left = self.capacity - self.ids.len();
         if own >= left {
             let why = format!(
                 "too many per-IO tokens: client {} used {own} within a minute, and the replay table has {left} \
@@ -67,8 +67,8 @@ impl UsedTokens {
         Ok(())
     }
 
-    fn prune(&mut self, heard: Option<Heard>) {
-        let Some(now) = heard.map(Heard::now) else { return };
+    fn prune(&mut self, leader_time: Option<LeaderTime>) {
+        let Some(now) = leader_time.map(LeaderTime::now) else { return };
         while let Some((expires, id, sdc)) = self.order.front().copied()
             && expires.get().saturating_add(MARGIN_MS) <= now.get()
         {
@@ -91,29 +91,29 @@ mod tests {
     use super::*;
     use crate::admission::authority::tests::token;
 
-    fn at(ms: u64) -> Option<Heard> {
-        Some(Heard { stamp: LogTime(ms), age: Duration::ZERO })
+    fn at(ms: u64) -> Option<LeaderTime> {
+        Some(LeaderTime { stamp: LogTime(ms), age: Duration::ZERO })
     }
 
     #[test]
     fn a_token_is_kept_until_it_has_expired() {
         let of = |id, expires| Token { id: TokenId(id), expires: LogTime(expires), ..token() };
         let mut used = UsedTokens::default();
-        assert_eq!(used.take(&of(1, 100), at(10)), Ok(()));
-        assert_eq!(used.take(&of(2, 200), at(10)), Ok(()));
-        assert!(used.take(&of(1, 100), at(1_099)).is_err());
-        assert_eq!(used.take(&of(3, 300), at(1_100)), Ok(()));
+        assert_eq!(used.mark_used(&of(1, 100), at(10)), Ok(()));
+        assert_eq!(used.mark_used(&of(2, 200), at(10)), Ok(()));
+        assert!(used.mark_used(&of(1, 100), at(1_099)).is_err());
+        assert_eq!(used.mark_used(&of(3, 300), at(1_100)), Ok(()));
         assert_eq!((used.ids.len(), used.order.len()), (2, 2), "the first is void by itself now");
-        assert!(used.take(&of(2, 200), at(1_100)).is_err());
+        assert!(used.mark_used(&of(2, 200), at(1_100)).is_err());
     }
 
     #[test]
-    fn an_sdc_that_takes_all_it_can_leaves_room_for_every_other_one() {
-        let mut used = UsedTokens { room: 120, ..UsedTokens::default() };
+    fn one_client_cannot_exhaust_the_table_for_others() {
+        let mut used = UsedTokens { capacity: 120, ..UsedTokens::default() };
         let mut ids = 0..;
         let mut take = |sdc, now| {
             let id = TokenId(ids.next().expect("enough"));
-            used.take(&Token { id, sdc: SdcId(sdc), expires: LogTime(now + 60_000), ..token() }, at(now))
+            used.mark_used(&Token { id, sdc: SdcId(sdc), expires: LogTime(now + 60_000), ..token() }, at(now))
                 .map_err(|why| why.code)
         };
         let mut greedy = |sdc| (0..200).take_while(|_| take(sdc, 10).is_ok()).count();

@@ -5,11 +5,11 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pflex_common::{
-    certificate::{Member, Part},
+    certificate::{ProcessIdentity, ProcessRole},
     frames::{FrameQueue, FrameReader},
     net::{
-        Slots,
-        data::{Leaving, accept_data, certified},
+        ConnectionSlots,
+        data::{DetachedStream, accept_data, peer_identity},
     },
 };
 use pflex_proto::{
@@ -24,23 +24,23 @@ use crate::worker::{Accepted, Command};
 
 /// Maximum number of connections that have not sent a `Hello` yet; one more evicts an older one. 2,048 SDCs and 512
 /// SDSs may reconnect at the same moment.
-const MAX_UNGREETED: usize = 4096;
+const MAX_PENDING_HANDSHAKES: usize = 4096;
 /// Timeout for receiving the `Hello`, which is one small frame.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, which usually means a lack of file descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the task is aborted.
 pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
-    let slots = Slots::new(MAX_UNGREETED);
+    let slots = ConnectionSlots::new(MAX_PENDING_HANDSHAKES);
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let Some(slot) = slots.take(peer.ip().to_canonical()) else { continue };
+                let Some(slot) = slots.acquire(peer.ip().to_canonical()) else { continue };
                 let server = Arc::clone(&server);
                 tokio::spawn(async move {
                     let greeted = tokio::select! {
-                        greeted = greet(&server, stream) => greeted,
+                        greeted = handshake(&server, stream) => greeted,
                         () = slot.ended() => Err(anyhow::anyhow!("evicted: too many pending handshakes")),
                     };
                     match greeted {
@@ -56,7 +56,7 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
             }
             Err(error) => {
                 warn!(%error, "cannot accept data-plane connections");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -70,27 +70,27 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
 
 /// Returns whether a certificate's identity matches the one claimed in the `Hello`. A client posing as a replica could
 /// write anything.
-fn speaks_for(member: &Member, greeted: &Peer) -> bool {
+fn identity_matches(member: &ProcessIdentity, greeted: &Peer) -> bool {
     let (part, id) = match greeted {
-        Peer::Sdc { sdc, .. } => (Part::Sdc, sdc.get()),
-        Peer::Replication(copy) | Peer::Lease(copy) | Peer::Move(copy) => (Part::Sds, copy.sds.get()),
+        Peer::Sdc { sdc, .. } => (ProcessRole::Sdc, sdc.get()),
+        Peer::Replication(copy) | Peer::Lease(copy) | Peer::Move(copy) => (ProcessRole::Sds, copy.sds.get()),
     };
-    (member.part, member.id) == (part, id.into())
+    (member.role, member.id) == (part, id.into())
 }
 
-async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
+async fn handshake(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
     let greeting = async {
         let mut reader = FrameReader::new(accept_data(stream, server.client.tls()).await?);
         let frame = reader.next().await?;
         anyhow::Ok((reader, frame))
     };
-    let (reader, frame) = tokio::time::timeout(GREETING_TIMEOUT, greeting).await??;
+    let (reader, frame) = tokio::time::timeout(HANDSHAKE_TIMEOUT, greeting).await??;
     let frame = frame.ok_or_else(|| anyhow::anyhow!("connection closed before the handshake"))?;
     anyhow::ensure!(frame.header.kind == FrameKind::Hello, "expected a Hello frame, got {:?}", frame.header.kind);
     let hello: Hello = frame.message()?;
     let request_id = frame.header.request_id;
     let (mut stream, leftover) = reader.into_parts();
-    if let Some(member) = certified(&stream).filter(|member| !speaks_for(member, &hello.peer)) {
+    if let Some(member) = peer_identity(&stream).filter(|member| !identity_matches(member, &hello.peer)) {
         let why = format!("the peer presented the certificate of {member} but claims to be {:?}", hello.peer);
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why).into());
     }
@@ -98,7 +98,7 @@ async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
         // Echo the padding: the client is probing whether large packets pass in both directions.
         let mut queue = FrameQueue::default();
         queue.push(FrameKind::Hello, request_id, &hello, frame.payload);
-        tokio::time::timeout(GREETING_TIMEOUT, queue.send_all(&mut stream)).await??;
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, queue.send_all(&mut stream)).await??;
     }
     let Some(device) = server.devices().iter().find(|device| device.own.device == hello.device).cloned() else {
         let why = format!("{} has no device {}", server.name, hello.device);
@@ -109,9 +109,9 @@ async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
         return Ok(());
     };
     // The socket moves to the data thread's own reactor.
-    let stream = Leaving::new(stream)?;
+    let stream = DetachedStream::new(stream)?;
     let accepted = Command::Accepted(Accepted { stream, hello, request_id, leftover });
-    anyhow::ensure!(device.offer(accepted), "device {} is too busy to accept connections", device.own.device);
+    anyhow::ensure!(device.try_send(accepted), "device {} is too busy to accept connections", device.own.device);
     Ok(())
 }
 
@@ -122,16 +122,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_speaks_for_its_own_process_and_no_other() {
-        let certified = |part, id| Member { cluster: ClusterId::default(), part, id };
+    fn a_certificate_matches_only_its_own_identity() {
+        let certified = |role, id| ProcessIdentity { cluster: ClusterId::default(), role, id };
         let copy = ids::Member { device: DeviceId(7), sds: SdsId(2), incarnation: Incarnation(1) };
         let client = Peer::Sdc { sdc: SdcId(2), process: ProcessId::default() };
         for greeted in [Peer::Replication(copy), Peer::Lease(copy), Peer::Move(copy)] {
-            assert!(speaks_for(&certified(Part::Sds, 2), &greeted));
-            assert!(!speaks_for(&certified(Part::Sds, 7), &greeted), "another server");
-            assert!(!speaks_for(&certified(Part::Sdc, 2), &greeted), "a client is no copy");
+            assert!(identity_matches(&certified(ProcessRole::Sds, 2), &greeted));
+            assert!(!identity_matches(&certified(ProcessRole::Sds, 7), &greeted), "another server");
+            assert!(!identity_matches(&certified(ProcessRole::Sdc, 2), &greeted), "a client is no copy");
         }
-        assert!(speaks_for(&certified(Part::Sdc, 2), &client));
-        assert!(!speaks_for(&certified(Part::Sdc, 3), &client) && !speaks_for(&certified(Part::Sds, 2), &client));
+        assert!(identity_matches(&certified(ProcessRole::Sdc, 2), &client));
+        assert!(
+            !identity_matches(&certified(ProcessRole::Sdc, 3), &client)
+                && !identity_matches(&certified(ProcessRole::Sds, 2), &client)
+        );
     }
 }

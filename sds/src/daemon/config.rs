@@ -3,8 +3,8 @@
 use std::{path::PathBuf, time::Duration};
 
 use pflex_common::{
-    busy_poll::{BUSY_POLL_US, MOST_BUSY_POLL_US},
-    net::{Endpoint, Port, Written, ports},
+    busy_poll::{BUSY_POLL_US, MAX_BUSY_POLL_US},
+    net::{Endpoint, Port, PortConfig, resolve_ports},
     registration::{is_legal_name, quoted},
     size::format_size,
 };
@@ -95,9 +95,9 @@ const fn default_size_bytes() -> u64 {
 }
 
 /// Smaller devices could not hold their journal and a few chunks.
-const LEAST_SIZE_BYTES: u64 = 256 << 20;
+const MIN_SIZE_BYTES: u64 = 256 << 20;
 /// Each device has a thread; the limit matches PowerFlex's.
-const MOST_DEVICES: usize = 64;
+const MAX_DEVICES: usize = 64;
 
 /// The validated SDS configuration.
 #[derive(Clone, Debug)]
@@ -122,12 +122,12 @@ pub enum ConfigError {
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
     /// There are no devices, or too many.
-    #[error("there are {0} `[[device]]` entries; give 1 to {MOST_DEVICES}")]
+    #[error("there are {0} `[[device]]` entries; give 1 to {MAX_DEVICES}")]
     Devices(usize),
     /// A device is below the minimum size.
     #[error(
-        "device {path} is too small: `size_bytes` is {size}; give at least {LEAST_SIZE_BYTES} ({})",
-        format_size(LEAST_SIZE_BYTES)
+        "device {path} is too small: `size_bytes` is {size}; give at least {MIN_SIZE_BYTES} ({})",
+        format_size(MIN_SIZE_BYTES)
     )]
     TooSmall {
         /// The device's path.
@@ -136,11 +136,11 @@ pub enum ConfigError {
         size: u64,
     },
     /// `busy_poll_us` is too large.
-    #[error("`busy_poll_us` is {0}; give at most {MOST_BUSY_POLL_US}")]
+    #[error("`busy_poll_us` is {0}; give at most {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
     /// The same path twice.
     #[error("device {0} is listed twice; remove one")]
-    Twice(PathBuf),
+    DuplicateDevice(PathBuf),
 }
 
 impl ConfigFile {
@@ -155,25 +155,25 @@ impl ConfigFile {
         if !is_legal_name(&self.name) {
             return Err(ConfigError::Name(self.name));
         }
-        if self.device.is_empty() || self.device.len() > MOST_DEVICES {
+        if self.device.is_empty() || self.device.len() > MAX_DEVICES {
             return Err(ConfigError::Devices(self.device.len()));
         }
         for (index, device) in self.device.iter().enumerate() {
-            if device.size_bytes < LEAST_SIZE_BYTES {
+            if device.size_bytes < MIN_SIZE_BYTES {
                 return Err(ConfigError::TooSmall { path: device.path.clone(), size: device.size_bytes });
             }
             if self.device[..index].iter().any(|earlier| earlier.path == device.path) {
-                return Err(ConfigError::Twice(device.path.clone()));
+                return Err(ConfigError::DuplicateDevice(device.path.clone()));
             }
         }
         let busy_poll_us = self.busy_poll_us.unwrap_or(BUSY_POLL_US);
-        if busy_poll_us > MOST_BUSY_POLL_US {
+        if busy_poll_us > MAX_BUSY_POLL_US {
             return Err(ConfigError::BusyPoll(busy_poll_us));
         }
-        let [data, control, management] = ports([
-            Written { told: self.data, listen: self.listen_data },
-            Written { told: self.control, listen: self.listen_control },
-            Written { told: self.management, listen: self.listen_management },
+        let [data, control, management] = resolve_ports([
+            PortConfig { advertised: self.data, listen: self.listen_data },
+            PortConfig { advertised: self.control, listen: self.listen_control },
+            PortConfig { advertised: self.management, listen: self.listen_management },
         ]);
         Ok(SdsConfig {
             name: self.name,
@@ -232,6 +232,6 @@ mod tests {
         let sleepless = ConfigFile { busy_poll_us: Some(10_001), ..file() };
         assert!(matches!(sleepless.validate(), Err(ConfigError::BusyPoll(10_001))));
         let twice = vec![device("/d"), device("/d")];
-        assert!(matches!(ConfigFile { device: twice, ..file() }.validate(), Err(ConfigError::Twice(_))));
+        assert!(matches!(ConfigFile { device: twice, ..file() }.validate(), Err(ConfigError::DuplicateDevice(_))));
     }
 }

@@ -23,13 +23,13 @@ const MAX_REPORTS: usize = 4096;
 /// While more reports than this are queued, status reports are held back and only answers are sent.
 const MAX_BACKLOG: usize = 32;
 /// Interval between checks for new devices, or for space in the report queue.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before reconnecting to the same leader, which may run a release without snapshots.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for the leader to accept the stream.
-const OPEN_PATIENCE: Duration = Duration::from_secs(3);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the prepare step. The leader has abandoned the attempt by then.
-const PREPARE_PATIENCE: Duration = Duration::from_secs(15);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Keeps a stream open to the current MDM leader until the task is aborted.
 pub(super) async fn run(server: Arc<Server>) {
@@ -38,35 +38,35 @@ pub(super) async fn run(server: Arc<Server>) {
         let connection = leader.borrow_and_update().clone();
         tokio::select! {
             _ = leader.changed() => {}
-            () = keep_following(&server, connection) => {}
+            () = stream_with_retry(&server, connection) => {}
         }
     }
 }
 
-async fn keep_following(server: &Server, leader: Option<Connection>) {
+async fn stream_with_retry(server: &Server, leader: Option<Connection>) {
     let Some(connection) = leader else { return std::future::pending().await };
     loop {
-        let ended = follow(server, connection.clone()).await;
+        let ended = run_stream(server, connection.clone()).await;
         tracing::debug!(?ended, "the snapshot barrier stream ended");
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn follow(server: &Server, connection: Connection) -> Result<(), Status> {
+async fn run_stream(server: &Server, connection: Connection) -> Result<(), Status> {
     let (leader, reports) = mpsc::channel(MAX_REPORTS);
     let hello = LayersHello { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
-    tell(&leader, Report::Hello(hello)).await;
-    let opened = timeout(OPEN_PATIENCE, CutsClient::new(connection).follow(ReceiverStream::new(reports))).await;
+    send_report(&leader, Report::Hello(hello)).await;
+    let opened = timeout(OPEN_TIMEOUT, CutsClient::new(connection).follow(ReceiverStream::new(reports))).await;
     let mut orders =
         opened.map_err(|_| Status::deadline_exceeded("the MDM leader did not respond in time"))??.into_inner();
     // The tasks end with the stream.
     let (mut tasks, mut reporting) = (JoinSet::new(), HashSet::new());
-    let mut look = tokio::time::interval(PAUSE);
+    let mut look = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             order = orders.message() => {
                 let Some(order) = order? else { return Ok(()) };
-                pass_on(server, order.order, &leader, &mut tasks);
+                forward_order(server, order.order, &leader, &mut tasks);
             }
             _ = look.tick() => {
                 for device in server.devices().iter().filter(|device| reporting.insert(device.own)) {
@@ -80,7 +80,7 @@ async fn follow(server: &Server, connection: Connection) -> Result<(), Status> {
 
 /// Forwards a leader's order to the data threads. A thread with a full queue is hung; its order is dropped and the
 /// attempt fails.
-fn pass_on(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersReport>, tasks: &mut JoinSet<()>) {
+fn forward_order(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersReport>, tasks: &mut JoinSet<()>) {
     let devices = server.devices();
     match order {
         Some(Order::Cut(order)) => {
@@ -90,18 +90,18 @@ fn pass_on(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersRe
                 return;
             }
             for device in named {
-                device.offer(Command::Cut(order.clone(), leader.clone()));
+                device.try_send(Command::Barrier(order.clone(), leader.clone()));
             }
         }
         Some(Order::InForce(in_force)) => {
             let reported = Arc::new(in_force.devices);
             for device in devices.iter() {
-                device.offer(Command::TreesInForce(Arc::clone(&reported)));
+                device.try_send(Command::TreesInForce(Arc::clone(&reported)));
             }
         }
         Some(Order::Data(query)) => {
             for device in devices.iter().filter(|device| device.own.device.0 == query.device_id) {
-                device.offer(Command::FindData(query, leader.clone()));
+                device.try_send(Command::FindData(query, leader.clone()));
             }
         }
         // An order from a newer release.
@@ -114,36 +114,36 @@ async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Send
     let CutOrder { cut_id, attempt, step, revision, .. } = order;
     for device in devices {
         let mut in_force = device.counters.in_force.subscribe();
-        if !matches!(timeout(PREPARE_PATIENCE, in_force.wait_for(|at| at.0 >= revision)).await, Ok(Ok(_))) {
+        if !matches!(timeout(PREPARE_TIMEOUT, in_force.wait_for(|at| at.0 >= revision)).await, Ok(Ok(_))) {
             return;
         }
     }
-    tell(&leader, Report::Cut(CutAnswer { cut_id, attempt, step, ..CutAnswer::default() })).await;
+    send_report(&leader, Report::Cut(CutAnswer { cut_id, attempt, step, ..CutAnswer::default() })).await;
 }
 
 /// Reports a device's layer status and usage, and each change of them, until the device is gone.
 fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Future<Output = ()> + use<> {
     let device_id = device.own.device.0;
-    let (mut layers, mut census) = (device.counters.layers.subscribe(), device.counters.census.subscribe());
+    let (mut layers, mut census) = (device.counters.layers.subscribe(), device.counters.usage.subscribe());
     layers.mark_changed();
     census.mark_changed();
     async move {
         loop {
             // A usage report can be large, and only the newest matters.
             while leader.capacity() < MAX_REPORTS - MAX_BACKLOG {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             let report = tokio::select! {
                 Ok(()) = layers.changed() => Report::Layers(DeviceLayers { device_id, ..layers.borrow().clone() }),
                 Ok(()) = census.changed() => Report::Census(DeviceCensus { device_id, ..census.borrow().clone() }),
                 else => return,
             };
-            tell(&leader, report).await;
+            send_report(&leader, report).await;
         }
     }
 }
 
-async fn tell(leader: &mpsc::Sender<LayersReport>, report: Report) {
+async fn send_report(leader: &mpsc::Sender<LayersReport>, report: Report) {
     // If the stream has ended, the next stream reports everything again.
     drop(leader.send(LayersReport { report: Some(report) }).await);
 }

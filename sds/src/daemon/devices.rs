@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Bytes read at a time when checking whether a block device is blank.
-const BLANK_PIECE: usize = 1 << 20;
+const BLANK_CHECK_BYTES: usize = 1 << 20;
 
 /// A device that was opened successfully.
 pub(super) struct OpenDevice {
@@ -67,47 +67,47 @@ const fn is_missing(error: &SdsError) -> bool {
 
 /// The MDM's record of a device. Device files that are behind this record are stale (S26).
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Heard {
+pub(super) struct MdmDeviceRecord {
     /// The newest incarnation that has registered.
     pub(super) incarnation: Incarnation,
     /// The number of journal batches that were reported as durable.
     pub(super) journal_groups: u64,
     /// An operator has chosen to continue with the stale files.
-    pub(super) as_it_is: bool,
+    pub(super) accept_stale: bool,
 }
 
 /// The conditions for opening devices: their cluster and server, and the MDM's records of them.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Terms {
+pub(super) struct OpenContext {
     pub(super) cluster: ClusterId,
     pub(super) sds: SdsId,
     /// The MDM's record of each device.
-    pub(super) heard: BTreeMap<DeviceUuid, Heard>,
+    pub(super) mdm_records: BTreeMap<DeviceUuid, MdmDeviceRecord>,
     /// A device that has a lower id and no record was removed from the cluster.
     pub(super) removed_below: DeviceId,
     /// In a restored cluster, so was a device with a higher id than this. The backup does not know the ids in between
     /// (S19).
     pub(super) removed_above: Option<DeviceId>,
     /// Devices to reinitialise if they are incomplete, because their data was given up or is not needed.
-    pub(super) emptied: BTreeSet<DeviceUuid>,
+    pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
 }
 
-impl Terms {
+impl OpenContext {
     fn is_removed(&self, device: &Superblock) -> bool {
         let is_of_here = device.cluster == self.cluster && device.sds == self.sds;
-        is_of_here && self.remembers_giving_out(device.device) && !self.heard.contains_key(&device.uuid)
+        is_of_here && self.was_id_assigned(device.device) && !self.mdm_records.contains_key(&device.uuid)
     }
 
-    fn remembers_giving_out(&self, id: DeviceId) -> bool {
+    fn was_id_assigned(&self, id: DeviceId) -> bool {
         id != DeviceId::default() && (id < self.removed_below || self.removed_above.is_some_and(|bound| id > bound))
     }
 
-    fn of(&self, device: DeviceUuid) -> StoreConfig {
-        let Heard { incarnation: registered, journal_groups, as_it_is } =
-            self.heard.get(&device).copied().unwrap_or_default();
-        let if_incomplete = match self.emptied.contains(&device) {
-            _ if as_it_is => IfIncomplete::GoOn,
-            true => IfIncomplete::Empty,
+    fn store_config(&self, device: DeviceUuid) -> StoreConfig {
+        let MdmDeviceRecord { incarnation: registered, journal_groups, accept_stale } =
+            self.mdm_records.get(&device).copied().unwrap_or_default();
+        let if_incomplete = match self.to_reinitialize.contains(&device) {
+            _ if accept_stale => IfIncomplete::AcceptStale,
+            true => IfIncomplete::Reinitialize,
             false => IfIncomplete::Refuse,
         };
         StoreConfig { registered, journal_groups, if_incomplete, ..StoreConfig::new(self.cluster, self.sds) }
@@ -127,7 +127,7 @@ pub(super) struct Devices {
 ///
 /// # Errors
 /// If no device can be opened and none is merely incomplete: an operator must fix the configuration or the disks.
-pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Devices, SdsError> {
+pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Result<Devices, SdsError> {
     let path = local_db(config);
     // Opening blocks (a format writes the whole journal, an open replays it), so keep it off the runtime's threads.
     let opening = tokio::task::spawn_blocking(move || {
@@ -138,9 +138,9 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
         .devices
         .iter()
         .map(|device| {
-            let (device, meta, terms) = (device.clone(), Arc::clone(&meta), terms.clone());
+            let (device, meta, context) = (device.clone(), Arc::clone(&meta), context.clone());
             tokio::task::spawn_blocking(move || {
-                let opened = open_one(&device, &terms, &meta);
+                let opened = open_one(&device, &context, &meta);
                 (device, opened)
             })
         })
@@ -187,13 +187,13 @@ pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid
     if path.exists() {
         return None;
     }
-    let look = |file: &DeviceFile| match store::inspect(&FileConfig::beside(&file.path)) {
+    let look = |file: &DeviceFile| match store::inspect(&FileConfig::default_layout(&file.path)) {
         Ok(superblock) => Some(superblock),
         Err(OpenError::Incomplete { superblock, .. }) => Some(*superblock),
         Err(_) => None,
     };
     let found: Vec<(&DeviceFile, Option<Superblock>)> = config.devices.iter().map(|file| (file, look(file))).collect();
-    let used = |superblock: &Superblock| superblock.device != DeviceId(0) && !superblock.emptied;
+    let used = |superblock: &Superblock| superblock.device != DeviceId(0) && !superblock.reinitialized;
     let needs = found.iter().filter_map(|(_, superblock)| superblock.filter(used));
     let cluster = needs.clone().find(|superblock| !emptied.contains(&superblock.uuid))?.cluster;
     let refused = found.iter().map(|(file, superblock)| {
@@ -207,7 +207,7 @@ pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid
             Some(superblock) => {
                 SdsError::Device { path, source: OpenError::Incomplete { superblock: Box::new(superblock), what } }
             }
-            None => SdsError::Device { path, source: OpenError::Waits { what } },
+            None => SdsError::Device { path, source: OpenError::NotReady { what } },
         };
         RefusedDevice::new((*file).clone(), &error)
     });
@@ -231,12 +231,12 @@ pub(super) fn describe(error: &SdsError) -> String {
 
 pub(super) fn open_one(
     device: &DeviceFile,
-    terms: &Terms,
+    context: &OpenContext,
     meta: &Arc<dyn MetaStore>,
 ) -> Result<(Store, OpenReport), SdsError> {
-    let Terms { cluster, sds, .. } = *terms;
+    let OpenContext { cluster, sds, .. } = *context;
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
-    let files = FileConfig { sparse: device.sparse, ..FileConfig::beside(&device.path) };
+    let files = FileConfig { sparse: device.sparse, ..FileConfig::default_layout(&device.path) };
     let is_block = device.path.exists() && files.journal_path.is_none();
     // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is
     // blank: a wrong path must never destroy data.
@@ -244,11 +244,11 @@ pub(super) fn open_one(
         if device.path.is_symlink() || disk::is_among_device_nodes(&device.path) {
             return Err(refused(OpenError::Missing));
         }
-        may_be_made(device)?;
+        check_backing_storage(device)?;
         tracing::info!(path = %device.path.display(), bytes = device.size_bytes, "formatting a new device");
-        make(device, cluster, sds, meta.as_ref())?;
+        create_file_device(device, cluster, sds, meta.as_ref())?;
     } else if is_block && device.format_if_blank && is_blank(&device.path).map_err(refused)? {
-        may_be_made(device)?;
+        check_backing_storage(device)?;
         tracing::info!(path = %device.path.display(), "formatting a blank block device");
         let format = new_format(device, cluster, sds);
         Store::format_files(&files, 0, false, meta.as_ref(), &format).map_err(refused)?;
@@ -259,7 +259,7 @@ pub(super) fn open_one(
     }
     // Only warn about an existing thin-provisioned device: it was created by a release without this check, or on
     // purpose.
-    if let Ok(Some(doubt)) = ground::of_device(&device.path) {
+    if let Ok(Some(doubt)) = ground::device_risk(&device.path) {
         tracing::warn!(path = %device.path.display(), "the device's space is not guaranteed: {doubt}");
     }
     let superblock = match store::inspect(&files) {
@@ -267,21 +267,21 @@ pub(super) fn open_one(
         Err(OpenError::Incomplete { superblock, .. }) => *superblock,
         Err(error) => return Err(refused(error)),
     };
-    if terms.is_removed(&superblock) {
+    if context.is_removed(&superblock) {
         // Registering a removed device would make the MDM refuse this server's other devices too.
         return Err(refused(OpenError::Removed { device: superblock.device }));
     }
-    Store::open_files(&files, Arc::clone(meta), terms.of(superblock.uuid)).map_err(refused)
+    Store::open_files(&files, Arc::clone(meta), context.store_config(superblock.uuid)).map_err(refused)
 }
 
 /// Refuses to create a device on storage that cannot guarantee its space, unless `allow_thin` is set.
-fn may_be_made(device: &DeviceFile) -> Result<(), SdsError> {
+fn check_backing_storage(device: &DeviceFile) -> Result<(), SdsError> {
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
     let parent = device.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let doubt = if device.path.exists() { ground::of_device(&device.path) } else { ground::of_new_file_in(parent) };
+    let doubt = if device.path.exists() { ground::device_risk(&device.path) } else { ground::directory_risk(parent) };
     // Ignore a failed probe: creating the device will fail too, with a better error.
     match doubt.ok().flatten() {
-        Some(doubt) if !device.allow_thin => Err(refused(OpenError::Thin { doubt })),
+        Some(doubt) if !device.allow_thin => Err(refused(OpenError::Thin { risk: doubt })),
         Some(_) | None => Ok(()),
     }
 }
@@ -297,11 +297,13 @@ fn is_blank(path: &Path) -> Result<bool, OpenError> {
     let look = || -> io::Result<bool> {
         let mut file = File::open(path)?;
         let end = file.seek(SeekFrom::End(0))?;
-        let mut piece = vec![0; BLANK_PIECE];
-        for at in
-            [0, 1, 2, 3].map(|n| n * BLANK_PIECE as u64).into_iter().chain([end.saturating_sub(BLANK_PIECE as u64)])
+        let mut piece = vec![0; BLANK_CHECK_BYTES];
+        for at in [0, 1, 2, 3]
+            .map(|n| n * BLANK_CHECK_BYTES as u64)
+            .into_iter()
+            .chain([end.saturating_sub(BLANK_CHECK_BYTES as u64)])
         {
-            let length = usize::try_from(end.saturating_sub(at)).unwrap_or(BLANK_PIECE).min(BLANK_PIECE);
+            let length = usize::try_from(end.saturating_sub(at)).unwrap_or(BLANK_CHECK_BYTES).min(BLANK_CHECK_BYTES);
             file.read_exact_at(&mut piece[..length], at)?;
             if piece[..length].iter().any(|byte| *byte != 0) {
                 return Ok(false);
@@ -314,7 +316,12 @@ fn is_blank(path: &Path) -> Result<bool, OpenError> {
 
 /// Creates a file device under temporary names, then renames the journal and finally the data file. After any crash, a
 /// device under its final name is therefore complete.
-fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStore) -> Result<(), SdsError> {
+fn create_file_device(
+    device: &DeviceFile,
+    cluster: ClusterId,
+    sds: SdsId,
+    meta: &dyn MetaStore,
+) -> Result<(), SdsError> {
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
     let file = |action, path: &Path| {
         let path = path.to_owned();
@@ -323,11 +330,11 @@ fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStor
     if let Some(missing) = device.path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
         // Do not create the directory: it may be on a disk that is not mounted yet.
         let what = format!("directory {} does not exist; create it, or mount its disk", missing.display());
-        return Err(refused(OpenError::Waits { what }));
+        return Err(refused(OpenError::NotReady { what }));
     }
     let mut unfinished = device.path.as_os_str().to_owned();
     unfinished.push(".unfinished");
-    let (made, wanted) = (FileConfig::beside(Path::new(&unfinished)), FileConfig::beside(&device.path));
+    let (made, wanted) = (FileConfig::default_layout(Path::new(&unfinished)), FileConfig::default_layout(&device.path));
     for path in [Some(&made.path), made.journal_path.as_ref()].into_iter().flatten() {
         remove_if_exists(path).map_err(file("remove the unfinished", path))?;
     }
@@ -388,17 +395,17 @@ mod tests {
 
     #[test]
     fn a_restored_cluster_remembers_the_devices_of_its_backup_and_those_since_the_restore() {
-        let terms = Terms { removed_below: DeviceId(4), removed_above: Some(DeviceId(100)), ..terms(1) };
-        let remembered = [0, 3, 4, 100, 101].map(|id| terms.remembers_giving_out(DeviceId(id)));
+        let context = OpenContext { removed_below: DeviceId(4), removed_above: Some(DeviceId(100)), ..open_context(1) };
+        let remembered = [0, 3, 4, 100, 101].map(|id| context.was_id_assigned(DeviceId(id)));
         assert_eq!(remembered, [false, true, false, false, true]);
     }
 
-    pub(super) fn terms(cluster: u8) -> Terms {
-        Terms { cluster: ClusterId::from_bytes([cluster; 16]), sds: SdsId(1), ..Terms::default() }
+    pub(super) fn open_context(cluster: u8) -> OpenContext {
+        OpenContext { cluster: ClusterId::from_bytes([cluster; 16]), sds: SdsId(1), ..OpenContext::default() }
     }
 
     pub(super) fn open(device: &DeviceFile, meta: &Arc<dyn MetaStore>) -> Result<(Store, OpenReport), SdsError> {
-        open_one(device, &terms(1), meta)
+        open_one(device, &open_context(1), meta)
     }
 
     #[test]
@@ -410,7 +417,7 @@ mod tests {
             std::fs::write(dir.path().join(leftover), b"half").unwrap();
         }
         let (_, report) = open(&device, &meta).unwrap();
-        assert!(!report.emptied);
+        assert!(!report.reinitialized);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "device and journal, nothing else");
     }
 
@@ -420,7 +427,7 @@ mod tests {
         let meta: Arc<dyn MetaStore> = MemoryMeta::new();
         let device = device(dir.path());
         let (mut store, _) = open(&device, &meta).unwrap();
-        store.registered(DeviceId(3)).unwrap();
+        store.mark_registered(DeviceId(3)).unwrap();
         drop(store);
         std::fs::remove_file(&device.path).unwrap();
         let error = open(&device, &meta).map(drop).unwrap_err();
@@ -428,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_missing_is_named_and_not_made() {
+    fn a_missing_directory_is_reported_and_not_created() {
         let dir = tempfile::tempdir().unwrap();
         let meta: Arc<dyn MetaStore> = MemoryMeta::new();
         let mount = dir.path().join("disk7");
@@ -451,7 +458,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn while_the_data_directory_is_away_devices_are_refused_and_nothing_is_made() {
+    async fn without_the_data_directory_devices_are_refused_and_nothing_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let devices =
             ["device0", "device1"].map(|name| DeviceFile { path: dir.path().join(name), ..device(dir.path()) });
@@ -459,8 +466,8 @@ mod tests {
         std::fs::create_dir(&config.data_dir).unwrap();
         let alone = SdsConfig { devices: devices[..1].to_vec(), ..config.clone() };
         assert!(without_data_dir(&alone, &BTreeSet::new()).is_none(), "a new server makes one");
-        let mut all = open_all(&alone, &terms(1)).await.unwrap();
-        all.open[0].store.registered(DeviceId(3)).unwrap();
+        let mut all = open_all(&alone, &open_context(1)).await.unwrap();
+        all.open[0].store.mark_registered(DeviceId(3)).unwrap();
         let uuid = all.open[0].opened.superblock.uuid;
         drop(all);
         assert!(without_data_dir(&alone, &BTreeSet::new()).is_none());
@@ -468,7 +475,7 @@ mod tests {
         let aside = dir.path().join("aside");
         std::fs::rename(&config.data_dir, &aside).unwrap();
         let (cluster, refused) = without_data_dir(&config, &BTreeSet::new()).expect("it is missed");
-        assert_eq!((cluster, refused.open.len(), refused.meta.is_some()), (terms(1).cluster, 0, false));
+        assert_eq!((cluster, refused.open.len(), refused.meta.is_some()), (open_context(1).cluster, 0, false));
         assert_eq!(refused.refused.iter().map(|device| device.incomplete).collect::<Vec<_>>(), [Some(uuid), None]);
         assert!(refused.refused.iter().all(|device| device.why.contains("sds_local.db is missing")));
         assert!(!config.data_dir.exists() && !devices[1].path.exists(), "nothing is made");
@@ -477,12 +484,12 @@ mod tests {
         // Another server's directory: its database must be closed again, so that the correct one can replace it.
         std::fs::create_dir(&config.data_dir).unwrap();
         let others = SdsConfig { devices: devices[1..].to_vec(), ..config.clone() };
-        drop(open_all(&others, &terms(1)).await.unwrap());
-        let refused = open_all(&alone, &terms(1)).await.unwrap();
+        drop(open_all(&others, &open_context(1)).await.unwrap());
+        let refused = open_all(&alone, &open_context(1)).await.unwrap();
         assert!(refused.meta.is_none() && refused.refused[0].incomplete == Some(uuid), "{:?}", refused.refused);
         std::fs::remove_dir_all(&config.data_dir).unwrap();
         std::fs::rename(&aside, &config.data_dir).unwrap();
-        assert!(!open_all(&alone, &terms(1)).await.unwrap().open[0].opened.emptied);
+        assert!(!open_all(&alone, &open_context(1)).await.unwrap().open[0].opened.reinitialized);
     }
 
     #[tokio::test]
@@ -491,8 +498,8 @@ mod tests {
         let devices: Vec<_> =
             (0..3).map(|n| DeviceFile { path: dir.path().join(format!("device{n}")), ..device(dir.path()) }).collect();
         let config = config(dir.path(), devices);
-        let terms = terms(1);
-        let open = || open_all(&config, &terms);
+        let context = open_context(1);
+        let open = || open_all(&config, &context);
         let all = open().await.unwrap();
         assert_eq!((all.open.len(), all.refused.len()), (3, 0));
         drop(all);
@@ -520,7 +527,7 @@ mod tests {
             let theirs =
                 DeviceFile { size_bytes: other_size, journal_bytes: Some(other_journal), ..device(there.path()) };
             drop(open(&ours, &meta).unwrap());
-            drop(open_one(&theirs, &terms(2), &meta).unwrap());
+            drop(open_one(&theirs, &open_context(2), &meta).unwrap());
             std::fs::copy(&theirs.path, &ours.path).unwrap();
             let error = open(&ours, &meta).map(drop).unwrap_err();
             assert!(error.to_string().contains("is refused"), "{error}");

@@ -7,7 +7,7 @@ use pflex_common::{
     display::format_duration,
     histogram::Snapshot,
     host,
-    mdm::Patience,
+    mdm::CallTimeouts,
     telemetry::pages::Health,
 };
 use pflex_proto::pb::{
@@ -18,14 +18,14 @@ use tonic::{Request, Response, Status};
 use tracing::debug;
 
 use super::Server;
-use crate::{admission::HEARD_WITHIN, worker::DeviceHandle};
+use crate::{admission::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
 
 /// Interval between health reports.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between samples of the IO counters.
 const RATES_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one report.
-const PATIENCE: Patience = Patience::within(Duration::from_secs(5));
+const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
 /// Sends health reports until the task is aborted.
 pub(super) async fn report(server: Arc<Server>) {
@@ -43,7 +43,7 @@ pub(super) async fn report(server: Arc<Server>) {
             let request = HealthReport { wall_ms: wall_ms(), ..request.clone() };
             async move { LivenessClient::new(connection).report(request).await }
         };
-        if let Err(error) = server.client.read(PATIENCE, call).await {
+        if let Err(error) = server.client.read(REPORT_TIMEOUT, call).await {
             debug!(%error, "cannot send the health report to the MDM");
         }
         tokio::time::sleep(INTERVAL).await;
@@ -53,7 +53,7 @@ pub(super) async fn report(server: Arc<Server>) {
 /// Samples the devices' IO counters until the task is aborted.
 pub(super) async fn sample_rates(server: Arc<Server>) {
     loop {
-        server.devices().iter().for_each(|device| device.counters.look_at_rates());
+        server.devices().iter().for_each(|device| device.counters.sample_rates());
         tokio::time::sleep(RATES_INTERVAL).await;
     }
 }
@@ -77,7 +77,7 @@ fn metrics(server: &Server) -> Vec<Metric> {
 
 fn stats(device: &DeviceHandle) -> DeviceStats {
     let counters = &device.counters;
-    let sick = counters.sick(MonotonicTime::now());
+    let sick = counters.failure_reason(MonotonicTime::now());
     DeviceStats {
         device_id: device.own.device.0,
         incarnation: device.own.incarnation.0,
@@ -90,13 +90,13 @@ fn stats(device: &DeviceHandle) -> DeviceStats {
         writes: counters.writes.load(Relaxed),
         written_bytes: counters.written_bytes.load(Relaxed),
         pgs_primary: counters.pgs_primary.load(Relaxed),
-        pgs_backup: counters.pgs_backup.load(Relaxed),
+        pgs_backup: counters.pgs_secondary.load(Relaxed),
         pgs_joining: counters.pgs_joining.load(Relaxed),
         failed: sick.is_some(),
         repaired_blocks: counters.repaired_blocks.load(Relaxed),
         unreadable_blocks: counters.unreadable_blocks.load(Relaxed),
-        why: sick.or_else(|| limited(device)).unwrap_or_default(),
-        rates: Some(counters.rates_now()),
+        why: sick.or_else(|| service_limitation(device)).unwrap_or_default(),
+        rates: Some(counters.current_rates()),
         bad_tokens: counters.bad_tokens.load(Relaxed),
         latencies: [
             ("client.read", &counters.read_latency),
@@ -117,25 +117,25 @@ fn latency(of: &str, taken: &Snapshot) -> Latency {
 }
 
 /// Returns why a device that has not failed cannot fully serve; `None` if nothing limits it.
-fn limited(device: &DeviceHandle) -> Option<String> {
+fn service_limitation(device: &DeviceHandle) -> Option<String> {
     let counters = &device.counters;
     if counters.confirmed().0 == 0 {
         return Some("not serving IO: no cluster map received yet".to_owned());
     }
-    if counters.starved.load(Relaxed) {
+    if counters.filesystem_full.load(Relaxed) {
         return Some("the underlying storage has no space left: writes to new chunks are refused".to_owned());
     }
     if counters.full.load(Relaxed) {
         return Some("the device is full: writes to new chunks are refused".to_owned());
     }
-    counters.trouble()
+    counters.warning()
 }
 
 /// Returns a warning if no MDM leader has been heard from recently. `age` is the time since the last contact.
-fn unheard(age: Option<Duration>) -> Option<String> {
+fn leader_contact_warning(age: Option<Duration>) -> Option<String> {
     match age {
         None => Some("no contact with an MDM leader since this server started, so all IO is refused".to_owned()),
-        Some(age) if age > HEARD_WITHIN => {
+        Some(age) if age > MAX_TIMESTAMP_AGE => {
             Some(format!("no contact with an MDM leader for {}, so new sessions are refused", format_duration(age)))
         }
         Some(_) => None,
@@ -143,13 +143,13 @@ fn unheard(age: Option<Duration>) -> Option<String> {
 }
 
 /// Builds the answer to `GET /health`: whether an MDM leader is reachable and every configured device is in service.
-pub(super) fn of(server: &Server) -> Health {
-    let unheard = unheard(server.log_time.age(MonotonicTime::now()));
+pub(super) fn check(server: &Server) -> Health {
+    let unheard = leader_contact_warning(server.log_time.age(MonotonicTime::now()));
     let cluster = unheard.clone().unwrap_or_else(|| "in contact with an MDM leader".to_owned());
     let refused = server.refused().into_iter().map(|device| format!("{}: {}", device.file.path.display(), device.why));
     let devices = server.devices();
     let sick = devices.iter().filter_map(|device| {
-        let why = device.counters.sick(MonotonicTime::now())?;
+        let why = device.counters.failure_reason(MonotonicTime::now())?;
         Some(format!("device {}: {why}", device.own.device))
     });
     let troubles = refused.chain(sick).collect::<Vec<_>>();
@@ -158,14 +158,14 @@ pub(super) fn of(server: &Server) -> Health {
 }
 
 /// The gRPC service of the management port.
-pub(super) struct Management(pub(super) Arc<Server>);
+pub(super) struct ManagementService(pub(super) Arc<Server>);
 
 #[tonic::async_trait]
-impl SdsManagement for Management {
+impl SdsManagement for ManagementService {
     async fn stats(&self, _: Request<SdsStatsRequest>) -> Result<Response<SdsStats>, Status> {
         let uptime_ms = u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let now = MonotonicTime::now();
-        let unheard = unheard(self.0.log_time.age(now));
+        let unheard = leader_contact_warning(self.0.log_time.age(now));
         let mut devices: Vec<_> = self.0.devices().iter().map(stats).collect();
         for device in devices.iter_mut().filter(|device| device.why.is_empty()) {
             device.why = unheard.clone().unwrap_or_default();

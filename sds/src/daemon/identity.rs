@@ -25,7 +25,7 @@ struct Persisted {
 pub(super) struct Identity {
     path: PathBuf,
     /// The data directory is missing or not the real one, so nothing is written to it.
-    only_read: bool,
+    read_only: bool,
     cluster: Option<ClusterId>,
     generation: ClusterGeneration,
 }
@@ -48,11 +48,11 @@ impl Identity {
     /// real one. `cluster` comes from the devices' superblocks.
     pub(super) fn without_dir(dir: &Path, cluster: ClusterId) -> Result<Self, SdsError> {
         let found = if dir.exists() { Self::open(dir)? } else { Self::new(dir.join("identity.json")) };
-        Ok(Self { cluster: found.cluster.or(Some(cluster)), only_read: true, ..found })
+        Ok(Self { cluster: found.cluster.or(Some(cluster)), read_only: true, ..found })
     }
 
     const fn new(path: PathBuf) -> Self {
-        Self { path, only_read: false, cluster: None, generation: ClusterGeneration(0) }
+        Self { path, read_only: false, cluster: None, generation: ClusterGeneration(0) }
     }
 
     pub(super) const fn cluster(&self) -> Option<ClusterId> {
@@ -65,12 +65,16 @@ impl Identity {
     }
 
     /// Persists the cluster id.
-    pub(super) fn join(&mut self, cluster: ClusterId) -> Result<(), SdsError> {
+    pub(super) fn save_cluster(&mut self, cluster: ClusterId) -> Result<(), SdsError> {
         self.replace(cluster, self.generation)
     }
 
     /// Persists that this generation is followed, so that no older one is ever followed again.
-    pub(super) fn follow(&mut self, cluster: ClusterId, generation: ClusterGeneration) -> Result<(), SdsError> {
+    pub(super) fn save_generation(
+        &mut self,
+        cluster: ClusterId,
+        generation: ClusterGeneration,
+    ) -> Result<(), SdsError> {
         self.replace(cluster, generation.max(self.generation))
     }
 
@@ -78,7 +82,7 @@ impl Identity {
         if self.cluster != Some(cluster) || self.generation != generation {
             let persisted = Persisted { version: VERSION, cluster, generation };
             let content = serde_json::to_vec(&persisted).expect("plain data serialises");
-            if !self.only_read {
+            if !self.read_only {
                 durable::replace(&self.path, &content)?;
             }
             (self.cluster, self.generation) = (Some(cluster), generation);
@@ -99,13 +103,13 @@ mod tests {
         for exists in [false, true] {
             let mut identity = Identity::without_dir(&dir, ours).unwrap();
             assert_eq!(identity.cluster(), Some(ours));
-            identity.follow(ours, ClusterGeneration(7)).unwrap();
+            identity.save_generation(ours, ClusterGeneration(7)).unwrap();
             assert_eq!(identity.generation(), ClusterGeneration(7));
             assert_eq!(dir.exists(), exists);
             std::fs::create_dir_all(&dir).unwrap();
             assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
         }
-        Identity::open(&dir).unwrap().join(other).unwrap();
+        Identity::open(&dir).unwrap().save_cluster(other).unwrap();
         assert_eq!(Identity::without_dir(&dir, ours).unwrap().cluster(), Some(other), "what is there counts");
     }
 
@@ -115,10 +119,10 @@ mod tests {
         let cluster = ClusterId::from_bytes([3; 16]);
         let mut identity = Identity::open(dir.path()).unwrap();
         assert_eq!(identity.cluster(), None);
-        identity.join(cluster).unwrap();
+        identity.save_cluster(cluster).unwrap();
         assert_eq!(Identity::open(dir.path()).unwrap().cluster(), Some(cluster));
-        identity.follow(cluster, ClusterGeneration(7)).unwrap();
-        identity.follow(cluster, ClusterGeneration(5)).unwrap();
+        identity.save_generation(cluster, ClusterGeneration(7)).unwrap();
+        identity.save_generation(cluster, ClusterGeneration(5)).unwrap();
         assert_eq!(Identity::open(dir.path()).unwrap().generation(), ClusterGeneration(7), "never an older one again");
         std::fs::write(
             dir.path().join("identity.json"),

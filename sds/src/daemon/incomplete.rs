@@ -15,7 +15,7 @@ use std::{
 
 use pflex_common::{
     clock::MonotonicTime,
-    mdm::{MdmError, Patience},
+    mdm::{CallTimeouts, MdmError},
 };
 use pflex_proto::{
     ids::DeviceUuid,
@@ -27,72 +27,72 @@ use super::{SdsConfig, Server, devices, devices::RefusedDevice};
 use crate::device::FileConfig;
 
 /// Interval between polls.
-pub(super) const LOOK: Duration = Duration::from_secs(3);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait before asking to reinitialise: a file system may be mounted a little late, and a full resync takes
 /// hours.
-const MAY_COME_BACK: Duration = Duration::from_secs(60);
+const REINITIALIZE_DELAY: Duration = Duration::from_secs(60);
 /// Timeout for one request to the MDM.
-const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
+const REQUEST_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 /// Maximum length in bytes of a reason that the MDM stores.
-const MOST_WHY: usize = 1_000;
+const MAX_REASON_BYTES: usize = 1_000;
 
 /// A file's fingerprint (device, inode, mtime), which reveals a replaced file and most modifications. `None` if it is
 /// missing.
-type Mark = Option<(u64, u64, i64, i64)>;
+type Fingerprint = Option<(u64, u64, i64, i64)>;
 
 /// The polling state of the refused devices.
 #[derive(Debug)]
-pub(super) struct Incomplete {
+pub(super) struct RefusedDeviceWatch {
     since: MonotonicTime,
-    files: Vec<Mark>,
+    files: Vec<Fingerprint>,
     /// The (path, reason) pairs already reported to the MDM. They are not reported again, except for incomplete
     /// devices.
-    told: BTreeSet<(PathBuf, String)>,
+    reported: BTreeSet<(PathBuf, String)>,
 }
 
 /// The result of one poll.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct PollResult {
     /// Files of refused devices have changed, or an operator has accepted the stale ones: opening them is worth
     /// retrying.
     pub(super) changed: bool,
     /// Devices that may be reinitialised.
-    pub(super) emptied: BTreeSet<DeviceUuid>,
+    pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
 }
 
-impl Incomplete {
+impl RefusedDeviceWatch {
     /// Starts watching the refused devices' files from their current state.
     pub(super) async fn watch(config: &SdsConfig, refused: &[RefusedDevice]) -> Self {
-        Self { since: MonotonicTime::now(), files: marks(config, refused).await, told: BTreeSet::new() }
+        Self { since: MonotonicTime::now(), files: fingerprints(config, refused).await, reported: BTreeSet::new() }
     }
 
     /// Reports the refused devices to the MDM, and checks whether any can be opened or reinitialised.
-    pub(super) async fn look(&mut self, server: &Server, config: &SdsConfig, refused: &[RefusedDevice]) -> News {
-        let files = marks(config, refused).await;
-        let mut news = News { changed: files != self.files, emptied: BTreeSet::new() };
+    pub(super) async fn poll(&mut self, server: &Server, config: &SdsConfig, refused: &[RefusedDevice]) -> PollResult {
+        let files = fingerprints(config, refused).await;
+        let mut news = PollResult { changed: files != self.files, to_reinitialize: BTreeSet::new() };
         self.files = files;
-        let asks = MonotonicTime::now().since(self.since) >= MAY_COME_BACK;
+        let asks = MonotonicTime::now().since(self.since) >= REINITIALIZE_DELAY;
         for device in refused {
             let said = (device.file.path.clone(), device.why.clone());
-            if device.incomplete.is_none() && self.told.contains(&said) {
+            if device.incomplete.is_none() && self.reported.contains(&said) {
                 continue;
             }
-            match tell(server, device, asks).await {
+            match report_refusal(server, device, asks).await {
                 Ok(reply) if reply.as_it_is => news.changed = true,
                 Ok(reply) if reply.empty => {
                     let path = device.file.path.display();
                     info!(%path, "reinitializing the device as empty: its data is no longer needed");
-                    news.emptied.extend(device.incomplete);
+                    news.to_reinitialize.extend(device.incomplete);
                 }
                 Ok(reply) => {
                     debug!(path = %device.file.path.display(), why = reply.why_not, "not reinitializing the device");
-                    self.told.insert(said);
+                    self.reported.insert(said);
                 }
                 // The MDM does not know the device, runs an older release, or is unreachable.
                 Err(error) => {
                     debug!(%error, "cannot report a refused device to the MDM");
                     if error.reason().is_some() {
-                        self.told.insert(said);
+                        self.reported.insert(said);
                     }
                 }
             }
@@ -101,9 +101,9 @@ impl Incomplete {
     }
 }
 
-async fn tell(server: &Server, device: &RefusedDevice, asks: bool) -> Result<RefuseDeviceReply, MdmError> {
+async fn report_refusal(server: &Server, device: &RefusedDevice, asks: bool) -> Result<RefuseDeviceReply, MdmError> {
     let mut why = device.why.clone();
-    why.truncate(why.floor_char_boundary(MOST_WHY));
+    why.truncate(why.floor_char_boundary(MAX_REASON_BYTES));
     let request = RefuseDeviceRequest {
         request: None,
         sds_id: server.id.0,
@@ -121,23 +121,23 @@ async fn tell(server: &Server, device: &RefusedDevice, asks: bool) -> Result<Ref
         let request = RefuseDeviceRequest { request: Some(id), ..request.clone() };
         async move { RecoveryClient::new(connection).refuse_device(request).await }
     };
-    server.client.write(PATIENCE, call).await
+    server.client.write(REQUEST_TIMEOUT, call).await
 }
 
 /// Returns the fingerprints of all files of the refused devices. Uses a blocking thread, because their file system may
 /// hang.
-async fn marks(config: &SdsConfig, refused: &[RefusedDevice]) -> Vec<Mark> {
+async fn fingerprints(config: &SdsConfig, refused: &[RefusedDevice]) -> Vec<Fingerprint> {
     let of_device = |device: &RefusedDevice| {
-        let FileConfig { path, journal_path, .. } = FileConfig::beside(&device.file.path);
+        let FileConfig { path, journal_path, .. } = FileConfig::default_layout(&device.file.path);
         [Some(path), journal_path].into_iter().flatten()
     };
     let own = Some(devices::local_db(config)).filter(|_| !refused.is_empty());
     let files: Vec<PathBuf> = own.into_iter().chain(refused.iter().flat_map(of_device)).collect();
-    let look = move || files.iter().map(|path| mark(path)).collect();
+    let look = move || files.iter().map(|path| fingerprint(path)).collect();
     tokio::task::spawn_blocking(look).await.expect("reading file metadata does not panic")
 }
 
-fn mark(path: &Path) -> Mark {
+fn fingerprint(path: &Path) -> Fingerprint {
     let found = std::fs::metadata(path).ok()?;
     Some((found.dev(), found.ino(), found.mtime(), found.mtime_nsec()))
 }

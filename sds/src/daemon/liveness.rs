@@ -19,7 +19,7 @@ use std::{
 
 use pflex_common::{
     clock::{LogTimeFollower, MonotonicTime},
-    mdm::{MdmError, Patience},
+    mdm::{CallTimeouts, MdmError},
 };
 use pflex_proto::{
     ids::{DeviceId, KeyId, LogTime, PgId},
@@ -38,7 +38,7 @@ use tracing::{debug, warn};
 
 use super::Server;
 use crate::{
-    admission::STAMP_DELAY,
+    admission::MAX_STAMP_DELAY,
     worker::{Command, ScrubOrder},
 };
 
@@ -46,25 +46,25 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A heartbeat unanswered for this long is followed by one that reports it. Must be below 200 ms, after which TCP sends
 /// no new data on a link without acknowledgements.
-const ANSWER_DUE: Duration = Duration::from_millis(140);
+const REPLY_DUE: Duration = Duration::from_millis(140);
 /// Reply timeout, after which the leader is presumed lost.
-const SILENCE: Duration = STAMP_DELAY;
+const REPLY_TIMEOUT: Duration = MAX_STAMP_DELAY;
 /// Above an MTU of 1,500 bytes, as Ceph's `osd_heartbeat_min_size` is.
 const PADDING_BYTES: usize = 2_000;
 /// Poll interval for the confirmed revision, which an unmap waits for.
 const CONFIRM_POLL: Duration = Duration::from_millis(20);
 /// Initial back-off between attempts to find the leader. It grows and is jittered, so that hundreds of reconnecting
 /// servers do not slow the election.
-const PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_millis(300);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(300);
 /// For fetching keys.
-const KEYS_PATIENCE: Patience = Patience::within(Duration::from_secs(5));
+const KEYS_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
 /// Log time as the data threads count it: the same stamps, kept across streams and leaders. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counted(Arc<Mutex<LogTimeFollower>>);
+pub(crate) struct SharedLogTime(Arc<Mutex<LogTimeFollower>>);
 
-impl Counted {
+impl SharedLogTime {
     fn observe(&self, term: u64, log_time: LogTime, at: MonotonicTime) {
         self.follower().observe(term, log_time, at);
     }
@@ -86,15 +86,15 @@ impl Counted {
 
 /// Sends heartbeats until the process exits or announces its shutdown.
 pub(super) async fn run(server: Arc<Server>) {
-    let leaving = server.leaving.clone();
-    leaving.run_until_cancelled_owned(beats(server)).await;
+    let leaving = server.stopping.clone();
+    leaving.run_until_cancelled_owned(stream_with_retry(server)).await;
 }
 
-async fn beats(server: Arc<Server>) {
-    let (mut keys, mut pause) = (Vec::new(), PAUSE);
+async fn stream_with_retry(server: Arc<Server>) {
+    let (mut keys, mut pause) = (Vec::new(), MIN_BACKOFF);
     loop {
         let (endpoint, connection) = server.client.leader_guess();
-        let error = match follow(&server, connection, &mut keys, &mut pause).await {
+        let error = match run_stream(&server, connection, &mut keys, &mut pause).await {
             Ok(()) => Status::unavailable("the stream ended"),
             Err(error) => error,
         };
@@ -103,10 +103,10 @@ async fn beats(server: Arc<Server>) {
             server.takeover.declare(error.message().to_owned());
             return;
         }
-        server.client.not_here(&endpoint, &error);
+        server.client.report_not_leader(&endpoint, &error);
         let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.5));
         tokio::time::sleep(jittered).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -116,41 +116,42 @@ async fn is_superseded(server: &Server) -> bool {
     matches!(keys(server).await, Err(error) if error.reason() == Some(Reason::NotAllowed))
 }
 
-async fn follow(
+async fn run_stream(
     server: &Arc<Server>,
     connection: pflex_common::mdm::Connection,
     keys: &mut Vec<u32>,
     pause: &mut Duration,
 ) -> Result<(), Status> {
     let mut client = LivenessClient::new(connection.clone());
-    let (beats, queue) = mpsc::channel(4);
-    let answered = Arc::new(Answered(AtomicU64::new(now_ms())));
+    let (heartbeats, queue) = mpsc::channel(4);
+    let answered = Arc::new(LastAnswered(AtomicU64::new(now_ms())));
     let silent = |_| Status::deadline_exceeded("the MDM leader did not respond in time");
     let mut last = MonotonicTime::now();
     // The request travels alone and names this server, so the leader learns of it even if no heartbeat gets through.
     let mut request = tonic::Request::new(ReceiverStream::new(queue));
     request.metadata_mut().insert(status::SDS_ID, server.id.0.into());
-    let opened = tokio::time::timeout(SILENCE, client.beats(request)).await.map_err(silent)?;
+    let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await.map_err(silent)?;
     let mut replies = opened?.into_inner();
-    let _stops_with_us = StopOnDrop(tokio::spawn(beat(Arc::clone(server), beats, Arc::clone(&answered))));
+    let _stops_with_us =
+        StopOnDrop(tokio::spawn(send_heartbeats(Arc::clone(server), heartbeats, Arc::clone(&answered))));
     server.leader.send_replace(Some(connection));
-    while let Some(reply) = tokio::time::timeout(SILENCE, replies.message()).await.map_err(silent)?? {
+    while let Some(reply) = tokio::time::timeout(REPLY_TIMEOUT, replies.message()).await.map_err(silent)?? {
         let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, beat_sent_ms, .. } = reply;
         let at = MonotonicTime::now();
-        if oldest(at, std::mem::replace(&mut last, at), beat_sent_ms) > STAMP_DELAY {
+        if max_stamp_age(at, std::mem::replace(&mut last, at), beat_sent_ms) > MAX_STAMP_DELAY {
             return Err(Status::deadline_exceeded(
                 "the heartbeat reply is too old: this process was paused or the network is slow",
             ));
         }
-        *pause = PAUSE;
-        answered.note(beat_sent_ms);
+        *pause = MIN_BACKOFF;
+        answered.record(beat_sent_ms);
         server.log_time.observe(term, LogTime(log_time_ms), at);
         for device in server.devices().iter() {
             // Dropping a stamp is harmless; the next one replaces it.
-            device.offer(Command::Stamp { term, log_time: LogTime(log_time_ms), at });
+            device.try_send(Command::LogTime { term, log_time: LogTime(log_time_ms), at });
             let order = scrubs.iter().find(|order| order.device_id == device.own.device.0);
             let order = order.map(|order| ScrubOrder { pass: order.pass, bytes_per_second: order.bytes_per_second });
-            device.offer(Command::Scrub(order));
+            device.try_send(Command::Scrub(order));
         }
         // Also refetch if a thread's full queue dropped the keys: a new key signs only once all threads have it (S21).
         if (*keys != key_ids || server.newest_key() < newest_key_id) && fetch_keys(server).await {
@@ -163,7 +164,7 @@ async fn follow(
 /// Returns the maximum age of a stamp received at `now`. Revocation relies on this bound, since a process pause or the
 /// network can delay a stamp. A stamp is newer than the heartbeat that it answers; older MDMs do not identify that
 /// heartbeat, so the time since the previous reply (`before`) is used.
-fn oldest(now: MonotonicTime, before: MonotonicTime, beat_sent_ms: u64) -> Duration {
+fn max_stamp_age(now: MonotonicTime, before: MonotonicTime, beat_sent_ms: u64) -> Duration {
     match beat_sent_ms {
         0 => now.since(before),
         sent => now.since(MonotonicTime::from_start(Duration::from_millis(sent))),
@@ -176,32 +177,32 @@ fn now_ms() -> u64 {
 }
 
 /// Send time of the newest answered heartbeat; initially the start of the stream.
-struct Answered(AtomicU64);
+struct LastAnswered(AtomicU64);
 
-impl Answered {
+impl LastAnswered {
     /// Records a reply. Older MDMs do not identify the heartbeat, so their reply covers all sent so far.
-    fn note(&self, beat_sent_ms: u64) {
+    fn record(&self, beat_sent_ms: u64) {
         let sent = if beat_sent_ms == 0 { now_ms() } else { beat_sent_ms };
         self.0.fetch_max(sent, Ordering::Relaxed);
     }
 
     /// Returns whether the heartbeat sent at `sent_ms` is still unanswered.
-    fn lacks(&self, sent_ms: u64) -> bool {
+    fn is_unanswered(&self, sent_ms: u64) -> bool {
         self.0.load(Ordering::Relaxed) < sent_ms
     }
 
     /// Returns the time since the last answered heartbeat was sent, or 0 if the one sent at `before` was answered.
     fn unanswered_ms(&self, before: u64, now: u64) -> u64 {
-        if self.lacks(before) { now.saturating_sub(self.0.load(Ordering::Relaxed)) } else { 0 }
+        if self.is_unanswered(before) { now.saturating_sub(self.0.load(Ordering::Relaxed)) } else { 0 }
     }
 }
 
 /// Sends a heartbeat every second, and immediately when a revocation is newly confirmed or a device fails, since its
 /// PGs wait for that report. Sends one extra when a reply is overdue.
-async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answered>) {
+async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, answered: Arc<LastAnswered>) {
     let (mut before, mut complained, mut next_padded_ms) = (0, false, 0);
     loop {
-        let (confirmed, sick) = (server.confirmed(), server.sick());
+        let (confirmed, sick) = (server.confirmed_revision(), server.down_devices());
         let sent_ms = now_ms();
         // Extra heartbeats confirm map changes, up to fifty a second, and stay small.
         let mut padding = Vec::new();
@@ -209,11 +210,11 @@ async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answ
             padding.resize(PADDING_BYTES, 0);
             next_padded_ms = sent_ms + INTERVAL.as_millis() as u64;
         }
-        let beat = Beat {
+        let heartbeat = Beat {
             sds_id: server.id.0,
             process_id: server.process.as_bytes().to_vec(),
             applied_revision: confirmed.0,
-            devices: server.devices().iter().map(device_beat).collect(),
+            devices: server.devices().iter().map(device_heartbeat).collect(),
             unreachable_sds_ids: Vec::new(),
             log_time_ms: server.log_time.now_ms(MonotonicTime::now()),
             newest_key_id: server.newest_key(),
@@ -222,7 +223,7 @@ async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answ
             padding,
         };
         before = sent_ms;
-        if beats.send(beat).await.is_err() {
+        if heartbeats.send(heartbeat).await.is_err() {
             return;
         }
         let due = tokio::time::sleep(INTERVAL);
@@ -234,11 +235,11 @@ async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answ
                     break;
                 }
                 () = tokio::time::sleep(CONFIRM_POLL) => {
-                    if server.confirmed() > confirmed || server.sick() != sick {
+                    if server.confirmed_revision() > confirmed || server.down_devices() != sick {
                         break;
                     }
-                    let overdue = u128::from(now_ms().saturating_sub(sent_ms)) >= ANSWER_DUE.as_millis();
-                    if overdue && !complained && answered.lacks(sent_ms) {
+                    let overdue = u128::from(now_ms().saturating_sub(sent_ms)) >= REPLY_DUE.as_millis();
+                    if overdue && !complained && answered.is_unanswered(sent_ms) {
                         complained = true;
                         break;
                     }
@@ -248,18 +249,18 @@ async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answ
     }
 }
 
-fn device_beat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
+fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
     let now = MonotonicTime::now();
-    let sick = device.counters.sick(now);
+    let sick = device.counters.failure_reason(now);
     let (disk_ios, disk_us) = device.counters.meter.completed();
     DeviceBeat {
         device_id: device.own.device.0,
         incarnation: device.own.incarnation.0,
         completed_ios: device.counters.progress(),
-        waiting: device.counters.waits(now),
+        waiting: device.counters.is_io_waiting(now),
         failed: sick.is_some(),
         // For a device that has not failed, any problem that impairs it.
-        why: sick.or_else(|| device.counters.trouble()).unwrap_or_default(),
+        why: sick.or_else(|| device.counters.warning()).unwrap_or_default(),
         resync_left_bytes: device.counters.resync_left_bytes.load(Ordering::Relaxed),
         resync_sent_bytes: device.counters.resync_sent_bytes.load(Ordering::Relaxed),
         disk_ios,
@@ -275,14 +276,14 @@ fn device_beat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         scrub_pass_mismatches: device.counters.scrub_pass_mismatches.load(Ordering::Relaxed),
         repaired_blocks: device.counters.repaired_blocks.load(Ordering::Relaxed),
         unreadable_blocks: device.counters.unreadable_blocks.load(Ordering::Relaxed),
-        journal_groups: device.counters.durable_groups.load(Ordering::Relaxed),
+        journal_groups: device.counters.durable_batches.load(Ordering::Relaxed),
         free_bytes: device.counters.free_bytes.load(Ordering::Relaxed),
-        room_bytes: device.counters.room_bytes.load(Ordering::Relaxed),
+        room_bytes: device.counters.usable_bytes.load(Ordering::Relaxed),
         used_bytes: Some(device.counters.used_bytes.load(Ordering::Relaxed)),
         unreadable_chunks: device.counters.unreadable_chunks.load(Ordering::Relaxed),
         no_room: {
             let copy = |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };
-            device.counters.no_room().into_iter().map(copy).collect()
+            device.counters.blocked_resyncs().into_iter().map(copy).collect()
         },
     }
 }
@@ -293,7 +294,7 @@ async fn keys(server: &Server) -> Result<KeysReply, MdmError> {
         let request = request.clone();
         async move { TokensClient::new(connection).keys(request).await }
     };
-    server.client.read(KEYS_PATIENCE, call).await
+    server.client.read(KEYS_TIMEOUT, call).await
 }
 
 /// Fetches the token secrets and offers them to every data thread. Returns whether any were fetched.
@@ -312,21 +313,21 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
     let secrets: Vec<Secret> = keys.into_iter().filter_map(secret).collect();
     // A thread with a full queue is either hung or gets the keys when it next sees an unknown key id.
     for device in server.devices().iter() {
-        device.offer(Command::Secrets(secrets.clone()));
+        device.try_send(Command::Secrets(secrets.clone()));
     }
     !secrets.is_empty()
 }
 
 impl Server {
     /// Returns the map revision that every data thread has confirmed.
-    pub(super) fn confirmed(&self) -> pflex_proto::ids::Revision {
-        self.roster.confirmed()
+    pub(super) fn confirmed_revision(&self) -> pflex_proto::ids::Revision {
+        self.inventory.confirmed_revision()
     }
 
     /// How many devices are out of service.
-    fn sick(&self) -> usize {
+    fn down_devices(&self) -> usize {
         let now = MonotonicTime::now();
-        self.devices().iter().filter(|device| device.counters.sick(now).is_some()).count()
+        self.devices().iter().filter(|device| device.counters.failure_reason(now).is_some()).count()
     }
 
     /// Returns the newest key generation that every data thread has, or `u32::MAX` if there are no threads.
@@ -350,7 +351,7 @@ mod tests {
     use pflex_common::{
         mdm::MdmClient,
         net::{self, Endpoint},
-        registration::{Takeover, reachable_at},
+        registration::{Takeover, advertised_address},
     };
     use pflex_proto::pb;
     use tonic::{Request, Response};
@@ -416,7 +417,7 @@ mod tests {
     async fn only_a_linearizable_answer_makes_a_process_superseded() {
         let mdm = FakeMdm { keys_asked: Arc::default(), registered_for: 2 };
         let listener = net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
-        let endpoint = reachable_at(&Endpoint::new("127.0.0.1", 0).into(), &listener);
+        let endpoint = advertised_address(&Endpoint::new("127.0.0.1", 0).into(), &listener);
         let serving = tonic::transport::Server::builder()
             .add_service(pb::liveness_server::LivenessServer::new(mdm.clone()))
             .add_service(pb::tokens_server::TokensServer::new(mdm.clone()));
@@ -426,13 +427,13 @@ mod tests {
             id: pflex_proto::ids::SdsId(1),
             process: Default::default(),
             client: MdmClient::new("test", vec![endpoint], &net::TlsContext::plaintext()),
-            roster: super::super::roster::Roster::new(Vec::new(), Vec::new()),
+            inventory: super::super::roster::DeviceInventory::new(Vec::new(), Vec::new()),
             started: std::time::Instant::now(),
             takeover: Takeover::default(),
-            log_time: Counted::default(),
+            log_time: SharedLogTime::default(),
             generation: Default::default(),
             restored: Default::default(),
-            leaving: Default::default(),
+            stopping: Default::default(),
             leader: Default::default(),
         });
         let ended = tokio::time::timeout(Duration::from_secs(10), run(Arc::clone(&server))).await;
@@ -443,36 +444,36 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_is_as_old_as_the_beat_that_it_answers() {
+    fn a_stamp_is_as_old_as_the_heartbeat_it_answers() {
         let at = |ms| MonotonicTime::from_start(Duration::from_millis(ms));
         // Each reply lags 1.4 s more than the last; only the heartbeat's send time reveals the accumulated delay.
-        assert_eq!(oldest(at(10_000), at(7_600), 4_000), Duration::from_secs(6));
-        assert_eq!(oldest(at(10_000), at(7_600), 0), Duration::from_millis(2_400), "an MDM of before");
+        assert_eq!(max_stamp_age(at(10_000), at(7_600), 4_000), Duration::from_secs(6));
+        assert_eq!(max_stamp_age(at(10_000), at(7_600), 0), Duration::from_millis(2_400), "an MDM of before");
         assert_eq!(
-            oldest(at(10_000), at(2_000), 9_990),
+            max_stamp_age(at(10_000), at(2_000), 9_990),
             Duration::from_millis(10),
             "the first of a stream that was slow to open"
         );
     }
 
     #[test]
-    fn a_beat_says_since_when_no_answer_came() {
-        let answered = Answered(AtomicU64::new(1_000));
+    fn a_heartbeat_reports_how_long_replies_have_been_missing() {
+        let answered = LastAnswered(AtomicU64::new(1_000));
         assert_eq!(answered.unanswered_ms(0, 1_000), 0, "the first of a stream has none before it");
-        answered.note(1_000);
+        answered.record(1_000);
         assert_eq!(answered.unanswered_ms(1_000, 2_000), 0);
-        assert!(answered.lacks(2_000));
+        assert!(answered.is_unanswered(2_000));
         assert_eq!(answered.unanswered_ms(2_000, 2_140), 1_140, "that was when this server last heard the leader");
-        answered.note(2_140);
+        answered.record(2_140);
         assert_eq!(answered.unanswered_ms(2_140, 3_140), 0, "the answer was only late");
-        answered.note(0);
-        assert!(!answered.lacks(3_140), "an MDM of before");
+        answered.record(0);
+        assert!(!answered.is_unanswered(3_140), "an MDM of before");
     }
 
     #[test]
-    fn a_beat_tells_the_time_that_ran_on_through_an_outage() {
+    fn a_heartbeat_reports_log_time_extrapolated_through_an_outage() {
         let at = |seconds| MonotonicTime::from_start(Duration::from_secs(seconds));
-        let counted = Counted::default();
+        let counted = SharedLogTime::default();
         assert_eq!(counted.now_ms(at(5)), 0, "nothing before the first stamp");
         counted.observe(3, LogTime(10_000), at(5));
         assert_eq!(counted.clone().now_ms(at(605)), 610_000, "the streams of other leaders share it");

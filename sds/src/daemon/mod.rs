@@ -122,7 +122,7 @@ pub enum SdsError {
         "server {name} is exiting: a hung device cannot be closed and reopened; check the disk, then restart \
              the server"
     )]
-    Hangs {
+    DeviceHung {
         /// The server's name.
         name: String,
     },
@@ -138,18 +138,18 @@ pub(crate) struct Server {
     pub(crate) id: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) client: MdmClient,
-    pub(crate) roster: roster::Roster,
+    pub(crate) inventory: roster::DeviceInventory,
     pub(crate) started: Instant,
     /// Whether a newer process of this SDS has registered.
     pub(crate) takeover: Takeover,
     /// The log time as last reported by an MDM leader.
-    pub(crate) log_time: liveness::Counted,
+    pub(crate) log_time: liveness::SharedLogTime,
     /// The cluster generation that this server registered with.
     pub(crate) generation: ClusterGeneration,
     /// Cancelled when the cluster turns out to have a newer generation, after a restore from backup.
     pub(crate) restored: CancellationToken,
     /// Cancelled when the server stops; no heartbeat is sent after that.
-    pub(crate) leaving: CancellationToken,
+    pub(crate) stopping: CancellationToken,
     /// The connection on which an MDM leader last accepted the heartbeat stream.
     pub(crate) leader: tokio::sync::watch::Sender<Option<pflex_common::mdm::Connection>>,
 }
@@ -157,34 +157,34 @@ pub(crate) struct Server {
 impl Server {
     /// Returns the open devices.
     pub(crate) fn devices(&self) -> Arc<[DeviceHandle]> {
-        self.roster.open()
+        self.inventory.open()
     }
 
     /// Returns the configured devices that could not be opened.
     pub(crate) fn refused(&self) -> Vec<devices::RefusedDevice> {
-        self.roster.refused()
+        self.inventory.refused()
     }
 }
 
 /// Why serving ended, other than by an error.
-enum Ended {
+enum ExitReason {
     /// Shutdown was requested.
     Stopped,
     /// The cluster was restored from a backup.
     Restored,
     /// Some PGs cannot be served until their device is reopened.
-    Stuck(String),
+    PgsStuck(String),
     /// No device was open, and some may now be usable.
-    Waited(String),
+    DevicesAvailable(String),
 }
 
 /// The state that survives reopening the devices.
-struct Carried {
+struct ReopenState {
     /// The configured device entries, including those added by a reload.
     entries: Vec<DeviceFile>,
     /// Devices to reinitialise if they are incomplete.
-    emptied: BTreeSet<DeviceUuid>,
-    pause: reopen::Pause,
+    to_reinitialize: BTreeSet<DeviceUuid>,
+    backoff: reopen::ReopenBackoff,
 }
 
 /// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration.
@@ -203,16 +203,19 @@ pub fn run(
         warn!("benchmark build: authorisation is disabled, so any client can read and write every volume");
     }
     Box::pin(async move {
-        let mut carried =
-            Carried { entries: config.devices.clone(), emptied: BTreeSet::new(), pause: reopen::Pause::default() };
+        let mut carried = ReopenState {
+            entries: config.devices.clone(),
+            to_reinitialize: BTreeSet::new(),
+            backoff: reopen::ReopenBackoff::default(),
+        };
         loop {
             config.devices.clone_from(&carried.entries);
             match serve::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut carried).await? {
-                Ended::Stopped => return Ok(()),
-                Ended::Waited(why) => warn!(sds = %config.name, why, "retrying the refused devices"),
-                Ended::Stuck(why) => error!(sds = %config.name, why, "reopening all devices"),
+                ExitReason::Stopped => return Ok(()),
+                ExitReason::DevicesAvailable(why) => warn!(sds = %config.name, why, "retrying the refused devices"),
+                ExitReason::PgsStuck(why) => error!(sds = %config.name, why, "reopening all devices"),
                 // Like a process restart: everything is closed, and all in-memory state is discarded.
-                Ended::Restored => warn!(
+                ExitReason::Restored => warn!(
                     sds = %config.name,
                     "the cluster was restored from a backup; restarting to report this server's state to the MDM"
                 ),

@@ -14,7 +14,7 @@ use tracing::error;
 
 use super::{
     Server,
-    health::{self, Management},
+    health::{self, ManagementService},
 };
 
 /// Concurrent requests per connection. Both ports serve only small requests.
@@ -23,12 +23,12 @@ const REQUESTS_PER_CONNECTION: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A port that is served by its own thread until this handle is dropped or ended.
-pub(super) struct Plane {
+pub(super) struct GrpcPort {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Plane {
+impl GrpcPort {
     /// Serves gRPC `routes` on a port, with the common limits, and `pages` to plain HTTP clients.
     fn serve(
         name: &'static str,
@@ -49,8 +49,8 @@ impl Plane {
                         Some(pages) => incoming.with_pages(pages),
                         None => incoming,
                     };
-                    limited()
-                        .layer(ServerLayer::within(TIMEOUT))
+                    grpc_with_limits()
+                        .layer(ServerLayer::with_timeout(TIMEOUT))
                         .add_routes(routes)
                         .serve_with_incoming(incoming)
                         .await
@@ -72,7 +72,7 @@ impl Plane {
     }
 
     /// Closes the port, and returns when it is closed.
-    pub(super) async fn end(mut self) {
+    pub(super) async fn close(mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             // A panic has already been printed by the thread.
@@ -81,7 +81,7 @@ impl Plane {
     }
 }
 
-fn limited() -> Grpc {
+fn grpc_with_limits() -> Grpc {
     Grpc::builder().concurrency_limit_per_connection(REQUESTS_PER_CONNECTION)
 }
 
@@ -91,7 +91,7 @@ pub(super) async fn serve(
     log_reporter: logs::Reporter,
     control: TcpListener,
     management: TcpListener,
-) -> io::Result<[Plane; 2]> {
+) -> io::Result<[GrpcPort; 2]> {
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;
     let reflection = || {
@@ -102,12 +102,18 @@ pub(super) async fn serve(
     let routes = |health| Routes::new(health).add_service(reflection());
     let pages = Pages::new({
         let server = Arc::downgrade(&server);
-        move || server.upgrade().map(|server| health::of(&server)).unwrap_or_default()
+        move || server.upgrade().map(|server| health::check(&server)).unwrap_or_default()
     });
     let tls = server.client.tls().clone();
-    let managed = routes(health.clone()).add_service(SdsManagementServer::new(Management(server)));
+    let managed = routes(health.clone()).add_service(SdsManagementServer::new(ManagementService(server)));
     Ok([
-        Plane::serve("control", control, tls.clone(), routes(health).add_service(logs::service(log_reporter)), None)?,
-        Plane::serve("management", management, tls, managed, Some(pages))?,
+        GrpcPort::serve(
+            "control",
+            control,
+            tls.clone(),
+            routes(health).add_service(logs::service(log_reporter)),
+            None,
+        )?,
+        GrpcPort::serve("management", management, tls, managed, Some(pages))?,
     ])
 }

@@ -13,43 +13,44 @@ use crate::replication::{Proposal, ProposalReason};
 
 /// A request from a data thread.
 #[derive(Debug)]
-pub(super) enum Asked {
+pub(super) enum ProposalRequest {
     /// Queues a proposal.
-    Make(DeviceId, Proposal),
+    Submit(DeviceId, Proposal),
     /// Withdraws the unsent proposals that would add this joiner to an in-sync set.
     Withdraw(DeviceId, Member),
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedProposal {
     device: DeviceId,
     proposal: Proposal,
-    put: bool,
+    sent: bool,
 }
 
 /// The undecided proposal of each PG.
 #[derive(Debug, Default)]
-pub(super) struct Proposals(HashMap<PgId, Waiting>);
+pub(super) struct ProposalQueue(HashMap<PgId, QueuedProposal>);
 
-impl Proposals {
+impl ProposalQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Handles a request. Returns the PG and expected epoch of each proposal that it withdrew.
-    pub(super) fn take(&mut self, asked: Asked) -> Vec<(PgId, Epoch)> {
+    pub(super) fn handle(&mut self, asked: ProposalRequest) -> Vec<(PgId, Epoch)> {
         match asked {
-            Asked::Make(device, proposal) => {
-                let is_newer = |known: &Waiting| known.proposal.expected_epoch <= proposal.expected_epoch;
+            ProposalRequest::Submit(device, proposal) => {
+                let is_newer = |known: &QueuedProposal| known.proposal.expected_epoch <= proposal.expected_epoch;
                 if self.0.get(&proposal.pg).is_none_or(is_newer) {
-                    self.0.insert(proposal.pg, Waiting { device, proposal, put: false });
+                    self.0.insert(proposal.pg, QueuedProposal { device, proposal, sent: false });
                 }
                 Vec::new()
             }
-            Asked::Withdraw(device, joiner) => {
+            ProposalRequest::Withdraw(device, joiner) => {
                 let reason = ProposalReason::JoinerSynced(joiner);
-                let gone =
-                    |waiting: &Waiting| !waiting.put && (waiting.device, waiting.proposal.reason) == (device, reason);
+                let gone = |waiting: &QueuedProposal| {
+                    !waiting.sent && (waiting.device, waiting.proposal.reason) == (device, reason)
+                };
                 let gone = self.0.extract_if(|_, waiting| gone(waiting));
                 gone.map(|(pg, waiting)| (pg, waiting.proposal.expected_epoch)).collect()
             }
@@ -57,13 +58,13 @@ impl Proposals {
     }
 
     /// Returns whether all queued proposals are joins.
-    pub(super) fn are_joins(&self) -> bool {
+    pub(super) fn has_only_joins(&self) -> bool {
         self.0.values().all(|waiting| matches!(waiting.proposal.reason, ProposalReason::JoinerSynced(_)))
     }
 
     /// Marks all proposals as sent and returns them.
-    pub(super) fn put(&mut self) -> Vec<(DeviceId, Proposal)> {
-        self.0.values_mut().for_each(|waiting| waiting.put = true);
+    pub(super) fn mark_sent(&mut self) -> Vec<(DeviceId, Proposal)> {
+        self.0.values_mut().for_each(|waiting| waiting.sent = true);
         self.0.values().map(|waiting| (waiting.device, waiting.proposal.clone())).collect()
     }
 
@@ -87,32 +88,33 @@ mod tests {
         Member { device: DeviceId(device), sds: SdsId(device), incarnation: Incarnation(1) }
     }
 
-    fn proposal(group: u32, epoch: u64, reason: ProposalReason) -> Asked {
+    fn proposal(group: u32, epoch: u64, reason: ProposalReason) -> ProposalRequest {
         let proposal = Proposal { pg: pg(group), expected_epoch: Epoch(epoch), in_sync: Vec::new(), reason };
-        Asked::Make(DeviceId(1), proposal)
+        ProposalRequest::Submit(DeviceId(1), proposal)
     }
 
     #[test]
-    fn a_joiner_that_is_gone_before_its_join_was_put_is_taken_back_and_later_only_the_mdm_decides() {
+    fn a_join_can_be_withdrawn_only_before_it_is_sent() {
         let join = |group, of| proposal(group, 5, ProposalReason::JoinerSynced(member(of)));
-        let mut proposals = Proposals::default();
-        for asked in [join(1, 2), join(2, 3), join(3, 2), proposal(4, 5, ProposalReason::BackupSilent(member(2)))] {
-            assert_eq!(proposals.take(asked), []);
+        let mut proposals = ProposalQueue::default();
+        for asked in [join(1, 2), join(2, 3), join(3, 2), proposal(4, 5, ProposalReason::SecondaryTimedOut(member(2)))]
+        {
+            assert_eq!(proposals.handle(asked), []);
         }
-        assert!(!proposals.are_joins());
-        assert_eq!(proposals.take(Asked::Withdraw(DeviceId(9), member(2))), [], "others' are others'");
-        let mut gone = proposals.take(Asked::Withdraw(DeviceId(1), member(2)));
+        assert!(!proposals.has_only_joins());
+        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(9), member(2))), [], "others' are others'");
+        let mut gone = proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(2)));
         gone.sort();
         assert_eq!(gone, [(pg(1), Epoch(5)), (pg(3), Epoch(5))]);
-        assert_eq!(proposals.put().len(), 2);
+        assert_eq!(proposals.mark_sent().len(), 2);
         // No answer came.
-        assert_eq!(proposals.take(Asked::Withdraw(DeviceId(1), member(3))), [], "it may have committed");
-        assert_eq!(proposals.put().len(), 2, "and is put again");
+        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))), [], "it may have committed");
+        assert_eq!(proposals.mark_sent().len(), 2, "and is put again");
         // The same PG's next proposal has not been sent, so it can be withdrawn.
-        assert_eq!(proposals.take(proposal(2, 6, ProposalReason::JoinerSynced(member(3)))), []);
-        assert_eq!(proposals.take(proposal(2, 5, ProposalReason::Activation)), []);
-        assert_eq!(proposals.take(Asked::Withdraw(DeviceId(1), member(3))), [(pg(2), Epoch(6))]);
+        assert_eq!(proposals.handle(proposal(2, 6, ProposalReason::JoinerSynced(member(3)))), []);
+        assert_eq!(proposals.handle(proposal(2, 5, ProposalReason::Activation)), []);
+        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))), [(pg(2), Epoch(6))]);
         proposals.clear();
-        assert!(proposals.is_empty() && proposals.are_joins());
+        assert!(proposals.is_empty() && proposals.has_only_joins());
     }
 }

@@ -1,27 +1,27 @@
 //! Reports this server's PG configurations to the MDM after a restore from backup, before it registers (S19).
 //!
-//! Each device reports the newest configuration that it acted in for each PG, in parts of [`PART`]. The report counts
+//! Each device reports the newest configuration that it acted in for each PG, in parts of [`PGS_PER_PART`]. The report counts
 //! once its last part has arrived. If a reply is missing, the report starts over; the MDM uses the newest.
 
 use std::time::Duration;
 
-use pflex_common::mdm::{MdmClient, MdmError, Patience};
+use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PgId, ProcessId},
     pb::{GroupReport, KnownTree, ReportGroupsRequest, recovery_client::RecoveryClient},
 };
 
 use super::devices::OpenDevice;
-use crate::store::RememberedConfig;
+use crate::store::PersistedConfig;
 
 /// PGs per message: 100 KiB. A device with 65,536 PGs sends 64 messages.
-const PART: usize = 1_024;
+const PGS_PER_PART: usize = 1_024;
 /// Tree ids per message: typically 50 KiB.
-const VOLUMES: usize = 16_384;
+const TREE_IDS_PER_PART: usize = 16_384;
 /// Bytes of layer trees per message, about the size of the largest tree.
 const TREE_BYTES: usize = 512 << 10;
 /// Timeout for one part.
-const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
+const PART_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 
 /// The reporting server, and the cluster generation that it reports to.
 pub(super) struct Reporter<'a> {
@@ -39,12 +39,18 @@ impl Reporter<'_> {
     pub(super) async fn report(&self, OpenDevice { store, opened, .. }: &OpenDevice) -> Result<(), MdmError> {
         let superblock = &opened.superblock;
         let trees: Vec<u64> = store.vtrees().into_iter().map(|tree| tree.0).collect();
-        let layered = in_parts(&opened.trees);
+        let layered = split_into_parts(&opened.trees);
         // A reinitialised device has nothing to report, and sends one empty part.
-        let parts = opened.configs.len().div_ceil(PART).max(trees.len().div_ceil(VOLUMES)).max(layered.len()).max(1);
+        let parts = opened
+            .configs
+            .len()
+            .div_ceil(PGS_PER_PART)
+            .max(trees.len().div_ceil(TREE_IDS_PER_PART))
+            .max(layered.len())
+            .max(1);
         for number in 0..parts {
-            let groups = opened.configs.chunks(PART).nth(number).unwrap_or_default();
-            let trees = trees.chunks(VOLUMES).nth(number).unwrap_or_default();
+            let groups = opened.configs.chunks(PGS_PER_PART).nth(number).unwrap_or_default();
+            let trees = trees.chunks(TREE_IDS_PER_PART).nth(number).unwrap_or_default();
             let call = |connection, id| {
                 let request = ReportGroupsRequest {
                     request: Some(id),
@@ -54,24 +60,24 @@ impl Reporter<'_> {
                     device_uuid: superblock.uuid.as_bytes().to_vec(),
                     device_id: superblock.device.0,
                     incarnation: superblock.incarnation.0,
-                    groups: groups.iter().map(message).collect(),
+                    groups: groups.iter().map(pg_report).collect(),
                     last: number + 1 == parts,
-                    pg_count: opened.sorting.map_or(0, |sorting| sorting.pg_count),
-                    sorted_pool_id: opened.sorting.map_or(0, |sorting| sorting.pool.0),
+                    pg_count: opened.pg_count.map_or(0, |sorting| sorting.pg_count),
+                    sorted_pool_id: opened.pg_count.map_or(0, |sorting| sorting.pool.0),
                     vtree_ids: trees.to_vec(),
                     names_vtrees: true,
                     trees: layered.get(number).cloned().unwrap_or_default(),
                 };
                 async move { RecoveryClient::new(connection).report_groups(request).await }
             };
-            self.client.write(PATIENCE, call).await?;
+            self.client.write(PART_TIMEOUT, call).await?;
         }
         Ok(())
     }
 }
 
 /// Splits the layer trees (L13) into parts that each fit into a message.
-fn in_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
+fn split_into_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
     let (mut parts, mut room): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
     for tree in trees {
         let bytes = prost::Message::encoded_len(tree);
@@ -87,7 +93,7 @@ fn in_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
     parts
 }
 
-fn message((pg, known): &(PgId, RememberedConfig)) -> GroupReport {
+fn pg_report((pg, known): &(PgId, PersistedConfig)) -> GroupReport {
     GroupReport {
         pg: Some((*pg).into()),
         cluster_generation: known.generation.0,

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use pflex_common::mdm::{MdmError, Patience};
+use pflex_common::mdm::{CallTimeouts, MdmError};
 use pflex_proto::pb::{BadTokens, NoteBadTokensRequest, refused_tokens_client::RefusedTokensClient};
 use tokio::sync::mpsc;
 use tracing::warn;
@@ -13,18 +13,18 @@ use tracing::warn;
 use super::Server;
 
 /// Queue capacity: enough for a minute of reports from 64 devices, one every 5 s.
-pub(super) const QUEUE: usize = 1_024;
+pub(super) const QUEUE_CAPACITY: usize = 1_024;
 /// Maximum number of sources tracked while no MDM answers, the same as the MDM's limit. Further sources are counted as
 /// one.
 const MAX_SOURCES: usize = 4_096;
 /// Timeout for one report. The retry includes the counts that arrived meanwhile.
-const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
+const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 /// Delay after a failed report.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reports the counts from `queue` until all data threads have ended.
 pub(super) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Vec<BadTokens>>) {
-    let mut waiting = Waiting::default();
+    let mut waiting = UnreportedCounts::default();
     loop {
         if waiting.0.is_empty() {
             let Some(more) = queue.recv().await else { return };
@@ -33,32 +33,32 @@ pub(super) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Vec<BadTo
         while let Ok(more) = queue.try_recv() {
             waiting.add(more);
         }
-        match note(&server, waiting.0.values().cloned().collect()).await {
+        match report(&server, waiting.0.values().cloned().collect()).await {
             Ok(()) => waiting.0.clear(),
             Err(error) if queue.is_closed() => {
                 return warn!(%error, "cannot report refused tokens to the MDM; dropping the counts");
             }
             Err(error) => {
                 warn!(%error, "cannot report refused tokens to the MDM; retrying");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn note(server: &Server, sources: Vec<BadTokens>) -> Result<(), MdmError> {
+async fn report(server: &Server, sources: Vec<BadTokens>) -> Result<(), MdmError> {
     let call = |connection, id| {
         let request = NoteBadTokensRequest { request: Some(id), sds_id: server.id.0, sources: sources.clone() };
         async move { RefusedTokensClient::new(connection).note(request).await }
     };
-    server.client.write(PATIENCE, call).await.map(drop)
+    server.client.write(REPORT_TIMEOUT, call).await.map(drop)
 }
 
 /// The unreported counts, by SDC and address.
 #[derive(Debug, Default)]
-struct Waiting(BTreeMap<(u32, String), BadTokens>);
+struct UnreportedCounts(BTreeMap<(u32, String), BadTokens>);
 
-impl Waiting {
+impl UnreportedCounts {
     fn add(&mut self, more: Vec<BadTokens>) {
         for more in more {
             let own = (more.sdc_id, more.address.clone());
@@ -90,8 +90,8 @@ mod tests {
     }
 
     #[test]
-    fn what_devices_say_of_one_source_is_one_and_what_waits_is_bounded() {
-        let mut waiting = Waiting::default();
+    fn counts_are_summed_by_source_and_bounded() {
+        let mut waiting = UnreportedCounts::default();
         waiting.add(vec![forged(1, 2), BadTokens { replayed: 1, ..forged(1, 0) }]);
         waiting.add(vec![forged(1, 3)]);
         let sum: Vec<_> = waiting.0.values().cloned().collect();

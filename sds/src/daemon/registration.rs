@@ -21,18 +21,18 @@ use pflex_proto::{
 
 use super::{
     SdsConfig, SdsError, catalog,
-    devices::{Heard, OpenDevice, Terms},
+    devices::{MdmDeviceRecord, OpenContext, OpenDevice},
     identity::Identity,
     recovery::Reporter,
 };
 
 /// Delay between attempts to report to, and register with, a restored cluster.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between offers of the catalog while the introduction is unanswered.
-const OFFER_EVERY: Duration = Duration::from_secs(1);
+const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of registering the devices.
-pub(super) struct Devices {
+pub(super) struct RegisteredDevices {
     /// The device ids, in the order in which the devices were passed.
     pub(super) ids: Vec<DeviceId>,
     /// The revision of the map that has this registration.
@@ -50,10 +50,10 @@ fn row(OpenDevice { file, store, opened }: &OpenDevice) -> RegisteredDevice {
         capacity_bytes: u64::from(store.stats().units_total) * u64::from(CHUNK_SIZE),
         device_id: opened.superblock.device.0,
         path: file.path.display().to_string(),
-        empty: opened.emptied,
+        empty: opened.reinitialized,
         pool: file.pool.clone(),
-        pg_count: opened.sorting.map_or(0, |sorting| sorting.pg_count),
-        sorted_pool_id: opened.sorting.map_or(0, |sorting| sorting.pool.0),
+        pg_count: opened.pg_count.map_or(0, |sorting| sorting.pg_count),
+        sorted_pool_id: opened.pg_count.map_or(0, |sorting| sorting.pool.0),
     }
 }
 
@@ -71,48 +71,59 @@ impl Registration<'_> {
     /// Fetches the cluster id, this server's id and the last registered incarnation of its devices, before any device
     /// is opened. Registers nothing: the cluster keeps its records of this server's devices, so that a restart does not
     /// evict their replicas (S2).
-    pub(super) async fn introduce(&self, identity: &mut Identity) -> Result<Terms, SdsError> {
+    pub(super) async fn introduce(&self, identity: &mut Identity) -> Result<OpenContext, SdsError> {
         let introduced = self.introduction(identity).await;
-        let Registered { cluster, reply } = introduced.map_err(|error| self.explain(error))?;
-        identity.join(cluster)?;
+        let Registered { cluster, reply } = introduced.map_err(|error| self.to_sds_error(error))?;
+        identity.save_cluster(cluster)?;
         let life = |device: KnownDevice| {
             // Entries with an invalid uuid are skipped: they match no device here.
-            let heard = Heard {
+            let mdm_records = MdmDeviceRecord {
                 incarnation: Incarnation(device.incarnation),
                 journal_groups: device.journal_groups,
-                as_it_is: device.as_it_is,
+                accept_stale: device.as_it_is,
             };
-            Some((DeviceUuid::from_slice(&device.uuid).ok()?, heard))
+            Some((DeviceUuid::from_slice(&device.uuid).ok()?, mdm_records))
         };
-        let heard = reply.devices.into_iter().filter_map(life).collect();
+        let mdm_records = reply.devices.into_iter().filter_map(life).collect();
         let removed_below = DeviceId(reply.removed_below);
         let removed_above = (reply.removed_above != 0).then_some(DeviceId(reply.removed_above));
-        Ok(Terms { cluster, sds: SdsId(reply.id), heard, removed_below, removed_above, emptied: BTreeSet::new() })
+        Ok(OpenContext {
+            cluster,
+            sds: SdsId(reply.id),
+            mdm_records,
+            removed_below,
+            removed_above,
+            to_reinitialize: BTreeSet::new(),
+        })
     }
 
     /// Registers the opened devices, after sending any reports that a restored cluster is waiting for. From then on the
     /// server follows that cluster generation and no older one.
-    pub(super) async fn devices(&self, identity: &mut Identity, open: &[OpenDevice]) -> Result<Devices, SdsError> {
+    pub(super) async fn register_devices(
+        &self,
+        identity: &mut Identity,
+        open: &[OpenDevice],
+    ) -> Result<RegisteredDevices, SdsError> {
         let mut logged = String::new();
         loop {
-            let why = match self.try_devices(identity, open).await {
+            let why = match self.try_register_devices(identity, open).await {
                 Ok(registered) => return registered,
                 Err(RegistrationError::ReportFirst { why }) => why,
-                Err(error) => return Err(self.explain(error)),
+                Err(error) => return Err(self.to_sds_error(error)),
             };
             if why != logged {
                 tracing::warn!(why, "cannot register with the restored cluster yet");
                 logged = why;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn try_devices(
+    async fn try_register_devices(
         &self,
         identity: &mut Identity,
         open: &[OpenDevice],
-    ) -> Result<Result<Devices, SdsError>, RegistrationError> {
+    ) -> Result<Result<RegisteredDevices, SdsError>, RegistrationError> {
         let Registered { reply: introduced, .. } = self.introduction(identity).await?;
         let generation = ClusterGeneration(introduced.cluster_generation);
         if introduced.awaited {
@@ -131,18 +142,18 @@ impl Registration<'_> {
             return Ok(Err(SdsError::Refused { name: self.config.name.clone(), why }));
         }
         let generation = ClusterGeneration(reply.cluster_generation);
-        if let Err(error) = identity.follow(cluster, generation) {
+        if let Err(error) = identity.save_generation(cluster, generation) {
             return Ok(Err(error));
         }
         for (row, id) in rows.iter_mut().zip(&reply.device_ids) {
             row.device_id = *id;
         }
         let ids = reply.device_ids.into_iter().map(DeviceId).collect();
-        Ok(Ok(Devices { ids, registered: Revision(reply.revision), generation, rows }))
+        Ok(Ok(RegisteredDevices { ids, registered: Revision(reply.revision), generation, rows }))
     }
 
     /// Registers one more device alongside those that this process has already registered.
-    pub(super) async fn another(
+    pub(super) async fn register_added_device(
         &self,
         identity: &Identity,
         rows: &mut Vec<RegisteredDevice>,
@@ -150,7 +161,7 @@ impl Registration<'_> {
     ) -> Result<(DeviceId, Revision), SdsError> {
         let all: Vec<_> = rows.iter().cloned().chain([row(open)]).collect();
         let registered = self.register(identity, Some(all.clone())).await;
-        let Registered { reply, .. } = registered.map_err(|error| self.explain(error))?;
+        let Registered { reply, .. } = registered.map_err(|error| self.to_sds_error(error))?;
         let Some(id) = reply.device_ids.last().copied().filter(|_| reply.device_ids.len() == all.len()) else {
             let why = format!("it returned ids for {} of {} devices", reply.device_ids.len(), all.len());
             return Err(SdsError::Refused { name: self.config.name.clone(), why });
@@ -179,12 +190,12 @@ impl Registration<'_> {
             if is_final || identity.cluster().is_none() {
                 return introduced;
             }
-            match self.offer(identity).await {
+            match self.offer_catalog(identity).await {
                 Ok(()) if self.offered_to.load(Ordering::Relaxed) == offered_to => return introduced,
                 Ok(()) => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot send the catalog to the restored cluster yet");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -194,15 +205,15 @@ impl Registration<'_> {
     /// catalog has added it.
     async fn keep_offering(&self, identity: &Identity) -> Infallible {
         loop {
-            tokio::time::sleep(OFFER_EVERY).await;
+            tokio::time::sleep(OFFER_INTERVAL).await;
             if identity.cluster().is_some() {
                 // The introduction logs why the MDMs do not answer.
-                drop(self.offer(identity).await);
+                drop(self.offer_catalog(identity).await);
             }
         }
     }
 
-    async fn offer(&self, identity: &Identity) -> Result<(), MdmError> {
+    async fn offer_catalog(&self, identity: &Identity) -> Result<(), MdmError> {
         let followed = identity.generation().max(ClusterGeneration(self.offered_to.load(Ordering::Relaxed)));
         if let Some(generation) = catalog::offer(self.config, self.client, self.process, followed).await? {
             self.offered_to.store(generation.0, Ordering::Relaxed);
@@ -236,7 +247,7 @@ impl Registration<'_> {
         registration::register(self.client, identity.cluster(), identity.generation(), request).await
     }
 
-    fn explain(&self, error: RegistrationError) -> SdsError {
+    fn to_sds_error(&self, error: RegistrationError) -> SdsError {
         let name = self.config.name.clone();
         match error {
             RegistrationError::OtherCluster { ours, theirs } => {

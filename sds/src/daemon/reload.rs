@@ -25,11 +25,11 @@ use tracing::{error, info, warn};
 
 use super::{
     DeviceFile, SdsConfig, SdsError, Server,
-    devices::{self, OpenDevice, RefusedDevice, Terms},
+    devices::{self, OpenContext, OpenDevice, RefusedDevice},
     identity::Identity,
-    incomplete::{self, Incomplete},
+    incomplete::{self, RefusedDeviceWatch},
     registration::Registration,
-    service::{Common, feed_maps, track_map_revision},
+    service::{DataThreadSettings, feed_maps, track_map_revision},
 };
 use crate::{
     store::{MetaStore, OpenError},
@@ -37,11 +37,11 @@ use crate::{
 };
 
 /// Timeout for closing a removed device, so that a hung disk cannot block adding the next one.
-const CLOSING: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The trigger for rereading the configuration, and the function that reads it.
 pub struct Reload {
-    asked: mpsc::Receiver<()>,
+    requests: mpsc::Receiver<()>,
     read: Box<dyn Fn() -> Result<SdsConfig, String> + Send + Sync>,
 }
 
@@ -52,17 +52,17 @@ impl fmt::Debug for Reload {
 }
 
 impl Reload {
-    /// Creates a reloader that calls `read` for each message on `asked`.
+    /// Creates a reloader that calls `read` for each message on `requests`.
     pub fn new(
-        asked: mpsc::Receiver<()>,
+        requests: mpsc::Receiver<()>,
         read: impl Fn() -> Result<SdsConfig, String> + Send + Sync + 'static,
     ) -> Self {
-        Self { asked, read: Box::new(read) }
+        Self { requests, read: Box::new(read) }
     }
 }
 
 /// The state needed to add devices to a running server.
-pub(super) struct Newcomers<'a> {
+pub(super) struct HotAdd<'a> {
     pub(super) server: &'a Arc<Server>,
     pub(super) config: &'a SdsConfig,
     /// The shared metadata store; `None` if no device is open and the store on disk may be the wrong one.
@@ -78,29 +78,29 @@ pub(super) struct Newcomers<'a> {
     /// The device entries in service, kept for when the process reopens its devices.
     pub(super) entries: &'a mut Vec<DeviceFile>,
     /// Devices to reinitialise if they are incomplete, kept for when the process reopens its devices.
-    pub(super) emptied: &'a mut BTreeSet<DeviceUuid>,
+    pub(super) to_reinitialize: &'a mut BTreeSet<DeviceUuid>,
 }
 
-impl Newcomers<'_> {
+impl HotAdd<'_> {
     /// Handles reloads and polls refused devices. Returns, with the reason, only if no device is open and all should be
     /// reopened.
     pub(super) async fn run(mut self, reload: &mut Reload) -> String {
         let mut feeds = JoinSet::new();
         feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
-        let mut incomplete = Incomplete::watch(self.config, &self.server.refused()).await;
+        let mut incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
         let mut may_be_asked = true;
         loop {
             tokio::select! {
-                asked = reload.asked.recv(), if may_be_asked => match asked {
+                asked = reload.requests.recv(), if may_be_asked => match asked {
                     Some(()) => {
-                        self.read_again(reload, &mut feeds).await;
+                        self.reload_config(reload, &mut feeds).await;
                         // The set of refused devices may have changed.
-                        incomplete = Incomplete::watch(self.config, &self.server.refused()).await;
+                        incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
                     }
                     None => may_be_asked = false,
                 },
-                () = tokio::time::sleep(incomplete::LOOK) => {
-                    if let Some(why) = self.look_again(&mut incomplete, &mut feeds).await {
+                () = tokio::time::sleep(incomplete::POLL_INTERVAL) => {
+                    if let Some(why) = self.poll_refused(&mut incomplete, &mut feeds).await {
                         return why;
                     }
                 }
@@ -110,11 +110,12 @@ impl Newcomers<'_> {
 
     /// Adds the refused devices that have become usable or may be reinitialised. Returns a reason if all devices must
     /// be reopened instead.
-    async fn look_again(&mut self, incomplete: &mut Incomplete, feeds: &mut JoinSet<()>) -> Option<String> {
+    async fn poll_refused(&mut self, incomplete: &mut RefusedDeviceWatch, feeds: &mut JoinSet<()>) -> Option<String> {
         let refused = self.server.refused();
-        let news = incomplete.look(self.server, self.config, &refused).await;
-        let may_begin = |device: &RefusedDevice| device.incomplete.is_some_and(|uuid| news.emptied.contains(&uuid));
-        self.emptied.extend(&news.emptied);
+        let news = incomplete.poll(self.server, self.config, &refused).await;
+        let may_begin =
+            |device: &RefusedDevice| device.incomplete.is_some_and(|uuid| news.to_reinitialize.contains(&uuid));
+        self.to_reinitialize.extend(&news.to_reinitialize);
         if self.meta.is_none() {
             if news.changed {
                 return Some("the missing files of the devices may be back".to_owned());
@@ -122,32 +123,33 @@ impl Newcomers<'_> {
             // While any device's data is still needed, wait for the real data directory and create nothing in its
             // place.
             let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
-            return (all && !news.emptied.is_empty()).then(|| "the data on the devices is no longer needed".to_owned());
+            return (all && !news.to_reinitialize.is_empty())
+                .then(|| "the data on the devices is no longer needed".to_owned());
         }
         for device in refused.iter().filter(|device| device.incomplete.is_some()) {
             if news.changed || may_begin(device) {
-                self.take(device.file.clone(), feeds).await;
+                self.add_device(device.file.clone(), feeds).await;
             }
         }
         let available = move || refused.into_iter().filter(RefusedDevice::has_become_available).collect::<Vec<_>>();
         for device in tokio::task::spawn_blocking(available).await.expect("probing does not panic") {
-            self.take(device.file, feeds).await;
+            self.add_device(device.file, feeds).await;
         }
         None
     }
 
-    async fn read_again(&mut self, reload: &Reload, feeds: &mut JoinSet<()>) {
+    async fn reload_config(&mut self, reload: &Reload, feeds: &mut JoinSet<()>) {
         match (reload.read)() {
             Ok(fresh) => {
                 self.close_removed().await;
-                self.compare(&fresh);
+                self.warn_unapplied(&fresh);
                 self.stop_waiting_for_unconfigured(&fresh);
                 let known = |device: &DeviceFile| self.entries.iter().any(|entry| entry.path == device.path);
                 let refused = self.server.refused();
                 let again = |device: &DeviceFile| refused.iter().any(|refused| refused.file.path == device.path);
                 let new: Vec<_> = fresh.devices.into_iter().filter(|device| !known(device) || again(device)).collect();
                 for device in new {
-                    self.take(device, feeds).await;
+                    self.add_device(device, feeds).await;
                 }
             }
             Err(why) => error!(why, "cannot reload the configuration; keeping the current one"),
@@ -165,14 +167,14 @@ impl Newcomers<'_> {
         for RegisteredDevice { device_id, path, .. } in removed {
             let device = DeviceId(device_id);
             let open = self.server.devices().iter().find(|open| open.own.device == device).cloned();
-            self.server.roster.remove(device);
+            self.server.inventory.remove(device);
             self.entries.retain(|entry| entry.path.display().to_string() != path);
             if let Some(open) = open {
                 let closing = async {
                     open.stop().await;
                     open.join().await;
                 };
-                if tokio::time::timeout(CLOSING, closing).await.is_err() {
+                if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
                     warn!(%device, "a removed device is hung; its files will be closed when it responds");
                 }
             }
@@ -186,14 +188,14 @@ impl Newcomers<'_> {
         for device in self.server.refused().iter().filter(|device| device.missing || device.busy) {
             let path = &device.file.path;
             if fresh.devices.iter().all(|entry| entry.path != *path) {
-                self.server.roster.forget_refused(path);
+                self.server.inventory.forget_refused(path);
                 self.entries.retain(|entry| entry.path != *path);
             }
         }
     }
 
     /// Warns about configuration changes that a reload does not apply.
-    fn compare(&self, fresh: &SdsConfig) {
+    fn warn_unapplied(&self, fresh: &SdsConfig) {
         let of = |config: &SdsConfig| {
             let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, devices: _ } = config.clone();
             (name, mdm, data_dir, data, control, management, busy_poll)
@@ -207,36 +209,39 @@ impl Newcomers<'_> {
         }
     }
 
-    async fn take(&mut self, device: DeviceFile, feeds: &mut JoinSet<()>) {
-        if let Err(error) = self.serve(device.clone(), feeds).await {
+    async fn add_device(&mut self, device: DeviceFile, feeds: &mut JoinSet<()>) {
+        if let Err(error) = self.open_and_start(device.clone(), feeds).await {
             let refused = RefusedDevice::new(device, &error);
             let is_known = |known: &RefusedDevice| known.file.path == refused.file.path && known.why == refused.why;
             if !self.server.refused().iter().any(is_known) {
                 let path = refused.file.path.display();
                 error!(%path, why = refused.why, "device refused and left untouched; the others stay in service");
             }
-            self.server.roster.refuse(refused);
+            self.server.inventory.refuse(refused);
         }
     }
 
-    async fn serve(&mut self, file: DeviceFile, feeds: &mut JoinSet<()>) -> Result<(), SdsError> {
+    async fn open_and_start(&mut self, file: DeviceFile, feeds: &mut JoinSet<()>) -> Result<(), SdsError> {
         let Some(meta) = self.meta.clone() else {
             let what = "no device can be added while the other devices of this server are waiting for missing files"
                 .to_owned();
-            return Err(SdsError::Device { path: file.path, source: OpenError::Waits { what } });
+            return Err(SdsError::Device { path: file.path, source: OpenError::NotReady { what } });
         };
         // Fetch the MDM's records again, to include what has registered since this process started.
-        let terms = Terms { emptied: self.emptied.clone(), ..self.registration.introduce(self.identity).await? };
-        let (cluster, sds, wanted) = (terms.cluster, terms.sds, file.clone());
-        let opening = tokio::task::spawn_blocking(move || devices::open_one(&wanted, &terms, &meta));
+        let context = OpenContext {
+            to_reinitialize: self.to_reinitialize.clone(),
+            ..self.registration.introduce(self.identity).await?
+        };
+        let (cluster, sds, wanted) = (context.cluster, context.sds, file.clone());
+        let opening = tokio::task::spawn_blocking(move || devices::open_one(&wanted, &context, &meta));
         let opened_at = MonotonicTime::now();
         let (store, opened) = opening.await.expect("opening a device does not panic")?;
         let open = OpenDevice { file, store, opened };
-        let (id, registered) = self.registration.another(self.identity, &mut self.rows, &open).await?;
+        let (id, registered) = self.registration.register_added_device(self.identity, &mut self.rows, &open).await?;
         self.registered = registered;
         let (file, opened_uuid) = (open.file.clone(), open.opened.superblock.uuid);
         let path = file.path.clone();
-        let common = Common {
+        let common = DataThreadSettings {
             cluster,
             sds,
             opened_at,
@@ -249,8 +254,8 @@ impl Newcomers<'_> {
         feeds.spawn(feed_maps(Arc::clone(self.server), handle.clone(), self.watcher.clone()));
         // There is no await between starting the thread and this line, so shutdown always finds the device in the
         // roster.
-        self.server.roster.add(handle, &path);
-        self.emptied.remove(&opened_uuid);
+        self.server.inventory.add(handle, &path);
+        self.to_reinitialize.remove(&opened_uuid);
         self.entries.retain(|entry| entry.path != path);
         self.entries.push(file);
         info!(sds = %self.server.name, device = %id, path = %path.display(), "added device in service");

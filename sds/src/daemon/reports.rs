@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pflex_common::mdm::{MdmError, Patience};
+use pflex_common::mdm::{CallTimeouts, MdmError};
 use pflex_proto::{
     ids::DeviceId,
     pb::{
@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::{
     Server, liveness,
-    proposals::{Asked, Proposals},
+    proposals::{ProposalQueue, ProposalRequest},
     refused,
 };
 use crate::{
@@ -29,21 +29,21 @@ use crate::{
 /// Maximum number of reports processed at once. The proposals among them go to the MDM in one call.
 const BATCH: usize = 1024;
 /// Timeout for one exactly-once request. Proposals are retried until decided, however long the MDM is unavailable.
-const PROPOSAL_PATIENCE: Patience = Patience::within(Duration::from_secs(3600));
+const PROPOSAL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(3600));
 /// A server's joins are batched for this long after the first (S25): after an outage there are thousands, and each Raft
 /// command reaches every map watcher. Any other proposal may be blocking IO, so it is sent at once, with the queued
 /// joins.
 const JOIN_WINDOW: Duration = Duration::from_millis(200);
 /// Initial delay between attempts. It doubles, so that a server that the MDM keeps refusing does not flood the log.
-const PROPOSAL_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PROPOSAL_PAUSE: Duration = Duration::from_secs(5);
+const MIN_PROPOSAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_PROPOSAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Minimum interval between key fetches, so that forged key ids cannot make this server flood the MDM. A client whose
 /// token has a key newer than the last fetch retries.
-const KEYS_PAUSE: Duration = Duration::from_millis(250);
+const MIN_KEY_FETCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Tokens per ACK, a quarter of what a command may carry. In per-io mode every operation has its own token.
 const ACK_BATCH: usize = 4096;
 /// Timeout for an ACK. Usage records are dropped rather than delivered late.
-const ACK_PATIENCE: Patience = Patience::within(Duration::from_secs(10));
+const ACK_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 
 /// Processes reports until all data threads have ended.
 pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>) {
@@ -52,19 +52,21 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
     let mut asking: Option<JoinHandle<()>> = None;
     let (proposals, queue) = mpsc::channel(BATCH);
     let proposing = tokio::spawn(propose_all(Arc::clone(&server), queue));
-    let (bad_tokens, queue) = mpsc::channel(refused::QUEUE);
+    let (bad_tokens, queue) = mpsc::channel(refused::QUEUE_CAPACITY);
     tokio::spawn(refused::run(Arc::clone(&server), queue));
     while reports.recv_many(&mut batch, BATCH).await > 0 {
         let mut uses = Vec::new();
         let mut unknown_key = false;
         for report in batch.drain(..) {
             match report {
-                Report::Propose { device, proposal } => drop(proposals.send(Asked::Make(device, proposal)).await),
-                Report::JoinerGone { device, joiner } => {
-                    drop(proposals.send(Asked::Withdraw(device, joiner)).await);
+                Report::Propose { device, proposal } => {
+                    drop(proposals.send(ProposalRequest::Submit(device, proposal)).await)
+                }
+                Report::JoinerDisconnected { device, joiner } => {
+                    drop(proposals.send(ProposalRequest::Withdraw(device, joiner)).await);
                 }
                 Report::UnknownKey => unknown_key = true,
-                Report::Uses(more) => uses.extend(more),
+                Report::TokenUses(more) => uses.extend(more),
                 // Never block on these counts: proposals, which IO waits for, pass through the same loop.
                 Report::BadTokens(more) => {
                     if bad_tokens.try_send(more).is_err() {
@@ -77,7 +79,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
             let server = Arc::clone(&server);
             asking = Some(tokio::spawn(async move {
                 liveness::fetch_keys(&server).await;
-                tokio::time::sleep(KEYS_PAUSE).await;
+                tokio::time::sleep(MIN_KEY_FETCH_INTERVAL).await;
             }));
         }
         // Only one ACK is in flight at a time. Usage that arrives meanwhile is dropped rather than queued.
@@ -95,17 +97,17 @@ async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
             let request = AckTokensRequest { request: Some(id), sds_id: server.id.0, uses: uses.to_vec() };
             async move { TokensClient::new(connection).ack(request).await }
         };
-        if let Err(error) = server.client.write(ACK_PATIENCE, call).await {
+        if let Err(error) = server.client.write(ACK_TIMEOUT, call).await {
             // Drop the remaining batches, which would time out too. Later usage goes into the next ACK.
             return warn!(%error, "cannot report token usage to the MDM");
         }
     }
 }
 
-async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
-    let mut proposals = Proposals::default();
+async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequest>) {
+    let mut proposals = ProposalQueue::default();
     let mut batch = Vec::new();
-    let mut pause = PROPOSAL_PAUSE;
+    let mut pause = MIN_PROPOSAL_BACKOFF;
     let mut window = None;
     loop {
         if proposals.is_empty() && batch.is_empty() && queue.recv_many(&mut batch, BATCH).await == 0 {
@@ -115,16 +117,16 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
             batch.push(more);
         }
         for asked in batch.drain(..) {
-            let (Asked::Make(device, _) | Asked::Withdraw(device, _)) = asked;
-            for (pg, expected_epoch) in proposals.take(asked) {
-                tell(&server, device, Command::ProposalRejected { pg, expected_epoch });
+            let (ProposalRequest::Submit(device, _) | ProposalRequest::Withdraw(device, _)) = asked;
+            for (pg, expected_epoch) in proposals.handle(asked) {
+                send_command(&server, device, Command::ProposalRejected { pg, expected_epoch });
             }
         }
         if proposals.is_empty() {
             window = None;
             continue;
         }
-        if proposals.are_joins() {
+        if proposals.has_only_joins() {
             let end = *window.get_or_insert_with(|| tokio::time::Instant::now() + JOIN_WINDOW);
             let more = tokio::time::timeout_at(end, queue.recv_many(&mut batch, BATCH)).await;
             if more.is_ok_and(|taken| taken > 0) {
@@ -132,13 +134,13 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
             }
         }
         window = None;
-        let asked = proposals.put();
+        let asked = proposals.mark_sent();
         match propose(&server, &asked).await {
             Ok(reply) => {
-                pause = PROPOSAL_PAUSE;
+                pause = MIN_PROPOSAL_BACKOFF;
                 proposals.clear();
                 for ((device, proposal), result) in asked.iter().zip(reply.results) {
-                    decided(&server, *device, proposal, &result);
+                    deliver_decision(&server, *device, proposal, &result);
                 }
             }
             // The refusal came from a committed Raft command, so it is final: another process has replaced this one.
@@ -148,7 +150,7 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
             Err(error) => {
                 warn!(%error, groups = asked.len(), "the MDM has not decided a PG configuration change yet; retrying");
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(LONGEST_PROPOSAL_PAUSE);
+                pause = (pause * 2).min(MAX_PROPOSAL_BACKOFF);
             }
         }
     }
@@ -160,21 +162,23 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
 /// advanced it, and the map's configuration decides (S3). An acceptance is passed on at once, as an activation (S11) or
 /// the new configuration, because the map may be seconds late on a bad network. Older MDMs do not return the
 /// configuration; then the map delivers it.
-fn decided(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgProposalResult) {
+fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgProposalResult) {
     let (pg, expected_epoch) = (proposal.pg, proposal.expected_epoch);
     if result.accepted {
         match proposal.reason {
-            ProposalReason::Activation => tell(server, device, Command::Activated { pg, epoch: expected_epoch }),
+            ProposalReason::Activation => {
+                send_command(server, device, Command::Activated { pg, epoch: expected_epoch })
+            }
             // The joiner must answer in the new epoch, and learns of it only from the map. Until then the old epoch
             // continues.
             ProposalReason::JoinerSynced(_) => {}
-            ProposalReason::BackupSilent(_)
-            | ProposalReason::BackupCannotApply(_)
+            ProposalReason::SecondaryTimedOut(_)
+            | ProposalReason::SecondaryCannotApply(_)
             | ProposalReason::PrimaryCannotApply(_)
-            | ProposalReason::HasMore(_)
+            | ProposalReason::HasNewerWrites(_)
             | ProposalReason::LostWrites(_) => {
                 if let Some(Ok(config)) = result.made.as_ref().map(PgConfig::try_from) {
-                    tell(server, device, Command::Reconfigured { proposed_in: expected_epoch, config });
+                    send_command(server, device, Command::Reconfigured { proposed_in: expected_epoch, config });
                 }
             }
         }
@@ -185,11 +189,11 @@ fn decided(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgPr
     if epoch != Some(proposal.expected_epoch.0) {
         return;
     }
-    tell(server, device, Command::ProposalRejected { pg, expected_epoch });
+    send_command(server, device, Command::ProposalRejected { pg, expected_epoch });
 }
 
 /// Sends a command to a device from a separate task, so that a hung device cannot delay the proposals of others.
-fn tell(server: &Server, device: DeviceId, command: Command) {
+fn send_command(server: &Server, device: DeviceId, command: Command) {
     if let Some(handle) = server.devices().iter().find(|handle| handle.own.device == device).cloned() {
         tokio::spawn(async move { handle.send(command).await });
     }
@@ -201,23 +205,23 @@ async fn propose(server: &Server, asked: &[(DeviceId, Proposal)]) -> Result<Reco
             request: Some(id),
             sds_id: server.id.0,
             process_id: server.process.as_bytes().to_vec(),
-            proposals: asked.iter().map(|(device, proposal)| message(*device, proposal)).collect(),
+            proposals: asked.iter().map(|(device, proposal)| to_proto(*device, proposal)).collect(),
         };
         async move { PlacementClient::new(connection).reconfigure(request).await }
     };
-    server.client.write(PROPOSAL_PATIENCE, call).await
+    server.client.write(PROPOSAL_TIMEOUT, call).await
 }
 
 /// Builds the protobuf form of a proposal. The proposer stays primary, unless it proposes its own removal or another
 /// primary.
-fn message(device: DeviceId, proposal: &Proposal) -> PgProposal {
+fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
     let stays = proposal.in_sync.iter().find(|member| member.device == device);
     let primary = stays.or(proposal.in_sync.first()).map_or(0, |member| member.device.0);
     let (primary, lost_writes, unheard) = match proposal.reason {
-        ProposalReason::HasMore(member) => (member.device.0, 0, 0),
+        ProposalReason::HasNewerWrites(member) => (member.device.0, 0, 0),
         ProposalReason::LostWrites(member) => (primary, member.device.0, 0),
-        ProposalReason::BackupSilent(backup) => (primary, 0, backup.device.0),
-        ProposalReason::BackupCannotApply(_)
+        ProposalReason::SecondaryTimedOut(backup) => (primary, 0, backup.device.0),
+        ProposalReason::SecondaryCannotApply(_)
         | ProposalReason::JoinerSynced(_)
         | ProposalReason::PrimaryCannotApply(_)
         | ProposalReason::Activation => (primary, 0, 0),

@@ -9,52 +9,52 @@ use crate::worker::DeviceHandle;
 
 /// The shared list of open and refused devices. Readers get a copy of the current state.
 #[derive(Debug)]
-pub(crate) struct Roster(RwLock<Rows>);
+pub(crate) struct DeviceInventory(RwLock<InventoryState>);
 
 #[derive(Debug)]
-struct Rows {
+struct InventoryState {
     open: Arc<[DeviceHandle]>,
     refused: Vec<RefusedDevice>,
     /// The revision of the newest map that the process has received.
     map_revision: Revision,
 }
 
-impl Roster {
+impl DeviceInventory {
     pub(super) fn new(open: Vec<DeviceHandle>, refused: Vec<RefusedDevice>) -> Self {
-        Self(RwLock::new(Rows { open: open.into(), refused, map_revision: Revision::default() }))
+        Self(RwLock::new(InventoryState { open: open.into(), refused, map_revision: Revision::default() }))
     }
 
-    fn look<T>(&self, at: impl FnOnce(&Rows) -> T) -> T {
+    fn read<T>(&self, at: impl FnOnce(&InventoryState) -> T) -> T {
         at(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn change(&self, how: impl FnOnce(&mut Rows)) {
+    fn update(&self, how: impl FnOnce(&mut InventoryState)) {
         how(&mut self.0.write().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Returns the open devices, the newest last.
     pub(super) fn open(&self) -> Arc<[DeviceHandle]> {
-        self.look(|rows| Arc::clone(&rows.open))
+        self.read(|rows| Arc::clone(&rows.open))
     }
 
     /// Returns the configured devices that could not be opened.
     pub(super) fn refused(&self) -> Vec<RefusedDevice> {
-        self.look(|rows| rows.refused.clone())
+        self.read(|rows| rows.refused.clone())
     }
 
     /// Returns the newest revision that every data thread has confirmed. Without data threads the newest map counts as
     /// confirmed (S20): no request was admitted, and a thread that starts later begins with that map.
-    pub(super) fn confirmed(&self) -> Revision {
-        self.look(|rows| rows.open.iter().map(|device| device.counters.confirmed()).min().unwrap_or(rows.map_revision))
+    pub(super) fn confirmed_revision(&self) -> Revision {
+        self.read(|rows| rows.open.iter().map(|device| device.counters.confirmed()).min().unwrap_or(rows.map_revision))
     }
 
     pub(super) fn set_map_revision(&self, revision: Revision) {
-        self.change(|rows| rows.map_revision = revision);
+        self.update(|rows| rows.map_revision = revision);
     }
 
     /// Adds an open device, and clears any earlier refusal of its path.
     pub(super) fn add(&self, device: DeviceHandle, path: &std::path::Path) {
-        self.change(|rows| {
+        self.update(|rows| {
             rows.open = rows.open.iter().cloned().chain([device]).collect();
             rows.refused.retain(|refused| refused.file.path != path);
         });
@@ -62,15 +62,15 @@ impl Roster {
 
     /// Removes a device from the open ones.
     pub(super) fn remove(&self, device: DeviceId) {
-        self.change(|rows| rows.open = rows.open.iter().filter(|open| open.own.device != device).cloned().collect());
+        self.update(|rows| rows.open = rows.open.iter().filter(|open| open.own.device != device).cloned().collect());
     }
 
     pub(super) fn forget_refused(&self, path: &std::path::Path) {
-        self.change(|rows| rows.refused.retain(|refused| refused.file.path != path));
+        self.update(|rows| rows.refused.retain(|refused| refused.file.path != path));
     }
 
     pub(super) fn refuse(&self, device: RefusedDevice) {
-        self.change(|rows| {
+        self.update(|rows| {
             rows.refused.retain(|refused| refused.file.path != device.file.path);
             rows.refused.push(device);
         });

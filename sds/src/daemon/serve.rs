@@ -10,9 +10,9 @@ use std::{
 use pflex_common::{
     clock::MonotonicTime,
     map,
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{self, TlsContext},
-    registration::{Takeover, reachable_at},
+    registration::{Takeover, advertised_address},
     shutdown::Shutdown,
     telemetry,
 };
@@ -25,8 +25,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
-    Carried, Ended, Reload, SdsConfig, SdsError, Server, acceptor, catalog, cuts, devices, health, identity::Identity,
-    liveness, planes, registration, registration::Registration, reload, reopen, reports, roster, service, watchdog,
+    ExitReason, Reload, ReopenState, SdsConfig, SdsError, Server, acceptor, catalog, cuts, devices, health,
+    identity::Identity, liveness, planes, registration, registration::Registration, reload, reopen, reports, roster,
+    service, watchdog,
 };
 use crate::{
     metrics,
@@ -37,9 +38,9 @@ use crate::{
 const MAX_REPORTS: usize = 4096;
 
 /// Timeout for closing the devices when they must be reopened or this process has been superseded.
-const BOUNDED_STOP: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for handing the PGs over to other servers at shutdown.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which the confirmed map revision is polled during that handover.
 const CONFIRM_POLL: Duration = Duration::from_millis(10);
 
@@ -49,26 +50,26 @@ pub(super) async fn serve(
     tls: &TlsContext,
     reload: &mut Reload,
     shutdown: Shutdown,
-    Carried { entries, emptied, pause }: &mut Carried,
-) -> Result<Ended, SdsError> {
-    telemetry::describe(telemetry::INSTANCE, &config.name);
+    ReopenState { entries, to_reinitialize, backoff }: &mut ReopenState,
+) -> Result<ExitReason, SdsError> {
+    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let process = ProcessId(uuid::Uuid::new_v4());
-    let ports = Ports::take(&config).await?;
+    let ports = Ports::bind(&config).await?;
     pflex_common::startup::announce_listening();
-    let Known { mut identity, client, without_dir } = Known::find(&config, tls, emptied).await?;
+    let LocalState { mut identity, client, without_dir } = LocalState::load(&config, tls, to_reinitialize).await?;
     let addresses = ports.addresses(&config);
     let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
 
     let opened_at = MonotonicTime::now();
     let (cluster, id, devices::Devices { open, refused, meta }, known) = tokio::select! {
-        () = shutdown.cancelled() => return Ok(Ended::Stopped),
-        opened = open(&registration, &mut identity, without_dir, emptied) => opened?,
+        () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
+        opened = open(&registration, &mut identity, without_dir, to_reinitialize) => opened?,
     };
-    telemetry::describe(telemetry::CLUSTER, cluster);
-    let registration::Devices { ids, registered, generation, rows } = known;
-    emptied.retain(|uuid| open.iter().all(|device| device.opened.superblock.uuid != *uuid));
+    telemetry::set_attribute(telemetry::CLUSTER, cluster);
+    let registration::RegisteredDevices { ids, registered, generation, rows } = known;
+    to_reinitialize.retain(|uuid| open.iter().all(|device| device.opened.superblock.uuid != *uuid));
     let (reports, report_queue) = mpsc::channel(MAX_REPORTS);
-    let common = service::Common {
+    let common = service::DataThreadSettings {
         cluster,
         sds: id,
         opened_at,
@@ -83,13 +84,13 @@ pub(super) async fn serve(
         id,
         process,
         client: client.clone(),
-        roster: roster::Roster::new(handles, refused),
+        inventory: roster::DeviceInventory::new(handles, refused),
         started: Instant::now(),
         takeover: Takeover::default(),
-        log_time: liveness::Counted::default(),
+        log_time: liveness::SharedLogTime::default(),
         generation,
         restored: CancellationToken::new(),
-        leaving: CancellationToken::new(),
+        stopping: CancellationToken::new(),
         leader: Default::default(),
     });
 
@@ -98,9 +99,9 @@ pub(super) async fn serve(
     let until = Shutdown::new();
     let watching = until.clone().drop_guard();
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
-    let watcher = catalog::Recorder::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
+    let watcher = catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
     let tasks = start_tasks(&server, &watcher, ports.data, report_queue);
-    let newcomers = reload::Newcomers {
+    let newcomers = reload::HotAdd {
         server: &server,
         config: &config,
         meta,
@@ -111,30 +112,30 @@ pub(super) async fn serve(
         reports,
         watcher,
         entries,
-        emptied,
+        to_reinitialize,
     };
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), config.mdm.clone(), tls);
     let planes = planes::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
     let planes = planes.map_err(SdsError::Threads)?;
-    let mut anew = None;
+    let mut reopen_reason = None;
     let superseded = tokio::select! {
         () = shutdown.cancelled() => None,
-        why = reopen::needed(&server, pause) => {
-            anew = Some(Ended::Stuck(why));
+        why = reopen::wait_until_needed(&server, backoff) => {
+            reopen_reason = Some(ExitReason::PgsStuck(why));
             None
         }
         () = server.takeover.declared() => server.takeover.why().map(ToOwned::to_owned),
         () = server.restored.cancelled() => None,
         why = newcomers.run(reload) => {
-            anew = Some(Ended::Waited(why));
+            reopen_reason = Some(ExitReason::DevicesAvailable(why));
             None
         }
     };
     if shutdown.is_cancelled() && superseded.is_none() {
-        leave(&server).await;
+        hand_over_pgs(&server).await;
     }
     drop(watching);
-    Ending { anew, superseded }.end(&server, &shutdown, tasks, planes).await
+    StopReasons { reopen_reason, superseded }.shut_down(&server, &shutdown, tasks, planes).await
 }
 
 /// The listeners of the process, which are bound before anything else happens.
@@ -145,7 +146,7 @@ struct Ports {
 }
 
 impl Ports {
-    async fn take(config: &SdsConfig) -> Result<Self, SdsError> {
+    async fn bind(config: &SdsConfig) -> Result<Self, SdsError> {
         Ok(Self {
             data: net::listen("SDS data", &config.data.listen).await?,
             control: net::listen("SDS control", &config.control.listen).await?,
@@ -156,24 +157,24 @@ impl Ports {
     /// Returns the addresses to advertise for these ports.
     fn addresses(&self, config: &SdsConfig) -> Addresses {
         Addresses {
-            data: reachable_at(&config.data, &self.data).to_string(),
-            control: reachable_at(&config.control, &self.control).to_string(),
-            management: reachable_at(&config.management, &self.management).to_string(),
+            data: advertised_address(&config.data, &self.data).to_string(),
+            control: advertised_address(&config.control, &self.control).to_string(),
+            management: advertised_address(&config.management, &self.management).to_string(),
             ..Default::default()
         }
     }
 }
 
 /// The server's local state, before it has contacted any MDM.
-struct Known {
+struct LocalState {
     identity: Identity,
     client: MdmClient,
     /// The devices, all refused, if the data directory is missing.
     without_dir: Option<devices::Devices>,
 }
 
-impl Known {
-    async fn find(config: &SdsConfig, tls: &TlsContext, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
+impl LocalState {
+    async fn load(config: &SdsConfig, tls: &TlsContext, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
         let looking = (config.clone(), emptied.clone());
         let looking = tokio::task::spawn_blocking(move || devices::without_data_dir(&looking.0, &looking.1));
         let without_dir = looking.await.expect("inspecting the devices does not panic");
@@ -183,7 +184,7 @@ impl Known {
             // start.
             None => (
                 Identity::open(&config.data_dir)?,
-                MdmClient::with_memory(name, config.mdm.clone(), config.data_dir.join("mdms"), tls),
+                MdmClient::with_members_file(name, config.mdm.clone(), config.data_dir.join("mdms"), tls),
             ),
             Some((cluster, _)) => {
                 (Identity::without_dir(&config.data_dir, *cluster)?, MdmClient::new(name, config.mdm.clone(), tls))
@@ -199,24 +200,24 @@ async fn open(
     identity: &mut Identity,
     without_dir: Option<devices::Devices>,
     emptied: &BTreeSet<DeviceUuid>,
-) -> Result<(ClusterId, SdsId, devices::Devices, registration::Devices), SdsError> {
-    let terms = devices::Terms { emptied: emptied.clone(), ..registration.introduce(identity).await? };
+) -> Result<(ClusterId, SdsId, devices::Devices, registration::RegisteredDevices), SdsError> {
+    let context = devices::OpenContext { to_reinitialize: emptied.clone(), ..registration.introduce(identity).await? };
     let devices = match without_dir {
-        None => devices::open_all(registration.config, &terms).await?,
+        None => devices::open_all(registration.config, &context).await?,
         Some(refused) => refused,
     };
-    let known = registration.devices(identity, &devices.open).await?;
-    Ok((terms.cluster, terms.sds, devices, known))
+    let known = registration.register_devices(identity, &devices.open).await?;
+    Ok((context.cluster, context.sds, devices, known))
 }
 
 fn start_devices(
     name: &str,
-    common: service::Common,
+    common: service::DataThreadSettings,
     ids: Vec<DeviceId>,
     open: Vec<devices::OpenDevice>,
 ) -> Result<Vec<DeviceHandle>, SdsError> {
     let start = |(device, open): (DeviceId, devices::OpenDevice)| {
-        let (emptied, replayed) = (open.opened.emptied, open.opened.replayed_groups);
+        let (emptied, replayed) = (open.opened.reinitialized, open.opened.replayed_groups);
         let handle = common.start(device, open)?;
         info!(sds = %name, %device, incarnation = %handle.own.incarnation, emptied, replayed, "device in service");
         Ok(handle)
@@ -247,22 +248,22 @@ fn start_tasks(
 
 /// Hands this server's PGs over before it stops, so that the stop is not counted as a failure and no client waits. A
 /// leader that does not answer, or is too old to support this, detects the stop like any failure.
-async fn leave(server: &Server) {
-    server.leaving.cancel();
+async fn hand_over_pgs(server: &Server) {
+    server.stopping.cancel();
     let request = LeaveRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
     let call = |connection| {
         let request = request.clone();
         async move { LivenessClient::new(connection).leave(request).await }
     };
     let left = async {
-        let without = server.client.read(Patience::within(LEAVE_PATIENCE), call).await?.revision;
+        let without = server.client.read(CallTimeouts::within(HANDOVER_TIMEOUT), call).await?.revision;
         // Once that map is in force here, the PGs have been handed over (S6).
-        while !server.devices().is_empty() && server.confirmed().0 < without {
+        while !server.devices().is_empty() && server.confirmed_revision().0 < without {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
         Ok::<_, pflex_common::mdm::MdmError>(())
     };
-    match tokio::time::timeout(LEAVE_PATIENCE, left).await {
+    match tokio::time::timeout(HANDOVER_TIMEOUT, left).await {
         Ok(Ok(())) => info!(sds = %server.name, "handed the placement groups over to other servers"),
         Ok(Err(error)) => info!(sds = %server.name, %error, "stopping without a handover: cannot notify the MDM"),
         Err(_elapsed) => info!(sds = %server.name, "stopping before the handover to other servers has finished"),
@@ -270,26 +271,26 @@ async fn leave(server: &Server) {
 }
 
 /// Reasons for ending a run, besides `shutdown` and `Server::restored`.
-struct Ending {
+struct StopReasons {
     /// The devices must be reopened.
-    anew: Option<Ended>,
+    reopen_reason: Option<ExitReason>,
     /// Another process has registered as this server.
     superseded: Option<String>,
 }
 
-impl Ending {
+impl StopReasons {
     /// Closes the devices, and then everything else.
-    async fn end(
+    async fn shut_down(
         self,
         server: &Server,
         shutdown: &Shutdown,
         mut tasks: JoinSet<()>,
-        planes: [planes::Plane; 2],
-    ) -> Result<Ended, SdsError> {
-        let Self { anew, superseded } = self;
+        planes: [planes::GrpcPort; 2],
+    ) -> Result<ExitReason, SdsError> {
+        let Self { reopen_reason, superseded } = self;
         // Stop the data threads before closing the listeners, because a refused connection counts as proof of death
         // (S8).
-        let reopens = (anew.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
+        let reopens = (reopen_reason.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
         let stopping = async {
             let devices = server.devices();
             for device in devices.iter() {
@@ -305,20 +306,20 @@ impl Ending {
                 true
             }
             // A hung device must not keep a superseded process alive, nor keep the other devices closed.
-            true => tokio::time::timeout(BOUNDED_STOP, stopping).await.is_ok(),
+            true => tokio::time::timeout(CLOSE_TIMEOUT, stopping).await.is_ok(),
         };
         tasks.shutdown().await;
         for plane in planes {
-            plane.end().await;
+            plane.close().await;
         }
         if let Some(why) = superseded {
             return Err(SdsError::Superseded { name: server.name.clone(), why });
         }
-        let again = anew.or_else(|| server.restored.is_cancelled().then_some(Ended::Restored));
+        let again = reopen_reason.or_else(|| server.restored.is_cancelled().then_some(ExitReason::Restored));
         if let Some(again) = again.filter(|_| !shutdown.is_cancelled()) {
-            return if ended { Ok(again) } else { Err(SdsError::Hangs { name: server.name.clone() }) };
+            return if ended { Ok(again) } else { Err(SdsError::DeviceHung { name: server.name.clone() }) };
         }
         info!(sds = %server.name, "SDS stopped");
-        Ok(Ended::Stopped)
+        Ok(ExitReason::Stopped)
     }
 }

@@ -10,7 +10,7 @@ use super::{SdsError, Server, devices::OpenDevice};
 use crate::worker::{self, Command, DeviceHandle, Report, WorkerConfig};
 
 /// The settings shared by devices that were opened and registered together.
-pub(super) struct Common {
+pub(super) struct DataThreadSettings {
     pub(super) cluster: ClusterId,
     pub(super) sds: SdsId,
     pub(super) opened_at: MonotonicTime,
@@ -21,11 +21,11 @@ pub(super) struct Common {
     pub(super) reports: mpsc::Sender<Report>,
 }
 
-impl Common {
+impl DataThreadSettings {
     /// Records the id that the MDM assigned to a device, and starts its data thread.
     pub(super) fn start(&self, device: DeviceId, open: OpenDevice) -> Result<DeviceHandle, SdsError> {
         let OpenDevice { file, mut store, opened } = open;
-        store.registered(device).map_err(|source| SdsError::Device { path: file.path, source })?;
+        store.mark_registered(device).map_err(|source| SdsError::Device { path: file.path, source })?;
         let own = Member { device, sds: self.sds, incarnation: opened.superblock.incarnation };
         let worker = WorkerConfig {
             cluster: self.cluster,
@@ -34,7 +34,7 @@ impl Common {
             opened,
             opened_at: self.opened_at,
             registered: self.registered,
-            departed_grace: worker::STALE_REPLICA_GRACE,
+            stale_replica_grace: worker::STALE_REPLICA_GRACE,
             busy_poll: self.busy_poll,
             tls: self.tls.clone(),
             reports: self.reports.clone(),
@@ -60,7 +60,7 @@ pub(super) async fn track_map_revision(server: Arc<Server>, mut watcher: map::Wa
     while watcher.changed().await.is_ok() {
         let map = watcher.borrow_and_update().clone();
         if let Some(map) = map.filter(|map| map.generation == server.generation) {
-            server.roster.set_map_revision(map.revision);
+            server.inventory.set_map_revision(map.revision);
         }
     }
 }

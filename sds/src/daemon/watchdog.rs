@@ -2,7 +2,7 @@
 //! device would otherwise look healthy forever, because another thread sends the heartbeats.
 //!
 //! The event loop counts its iterations, at least one every 50 ms. It never waits for disk IO, so a slow disk does not
-//! stop it. A device becomes unhealthy only after [`HUNG`] without an iteration, continuously observed: if the watchdog
+//! stop it. A device becomes unhealthy only after [`HANG_TIMEOUT`] without an iteration, continuously observed: if the watchdog
 //! was itself paused (a stopped process, a suspended machine), it starts over. The device is healthy again once its
 //! loop resumes.
 
@@ -19,48 +19,48 @@ use tracing::{error, info};
 use super::Server;
 
 /// A thread without a loop iteration for this long, a hundred ticks, is hung.
-const HUNG: Duration = Duration::from_secs(5);
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between checks means that the watchdog was paused too.
-const AWAY: Duration = Duration::from_secs(2);
+const MAX_CHECK_GAP: Duration = Duration::from_secs(2);
 
 /// The watchdog's state for one data thread.
 #[derive(Debug)]
 struct Watchdog {
-    turns: u64,
+    iterations: u64,
     since: MonotonicTime,
-    looked: MonotonicTime,
+    last_check: MonotonicTime,
 }
 
 impl Watchdog {
     const fn new(now: MonotonicTime) -> Self {
-        Self { turns: 0, since: now, looked: now }
+        Self { iterations: 0, since: now, last_check: now }
     }
 
     /// Records the thread's iteration count. Returns how long the thread has been hung; `None` if it is not.
-    fn look(&mut self, now: MonotonicTime, turns: u64) -> Option<Duration> {
-        let away = now.since(self.looked) >= AWAY;
-        self.looked = now;
-        if away || turns != self.turns {
-            (self.turns, self.since) = (turns, now);
+    fn check(&mut self, now: MonotonicTime, iterations: u64) -> Option<Duration> {
+        let away = now.since(self.last_check) >= MAX_CHECK_GAP;
+        self.last_check = now;
+        if away || iterations != self.iterations {
+            (self.iterations, self.since) = (iterations, now);
         }
         let still = now.since(self.since);
-        (still >= HUNG).then_some(still)
+        (still >= HANG_TIMEOUT).then_some(still)
     }
 }
 
 /// Watches all data threads until the task is aborted.
 pub(super) async fn run(server: Arc<Server>) {
-    let mut dogs: BTreeMap<DeviceId, Watchdog> = BTreeMap::new();
+    let mut watchdogs: BTreeMap<DeviceId, Watchdog> = BTreeMap::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let devices = server.devices();
-        dogs.retain(|id, _| devices.iter().any(|device| device.own.device == *id));
+        watchdogs.retain(|id, _| devices.iter().any(|device| device.own.device == *id));
         for device in devices.iter() {
-            let dog = dogs.entry(device.own.device).or_insert_with(|| Watchdog::new(MonotonicTime::now()));
+            let watchdog = watchdogs.entry(device.own.device).or_insert_with(|| Watchdog::new(MonotonicTime::now()));
             let counters = &device.counters;
-            let hung = dog.look(MonotonicTime::now(), counters.turns.load(Ordering::Relaxed));
+            let hung = watchdog.check(MonotonicTime::now(), counters.loop_iterations.load(Ordering::Relaxed));
             let hung_ms = hung.map_or(0, |hung| u64::try_from(hung.as_millis()).unwrap_or(u64::MAX));
             match (counters.hung_ms.swap(hung_ms, Ordering::Relaxed), hung_ms) {
                 (0, 1..) => error!(device = %device.own.device, "the device is down: its data thread is hung"),
@@ -81,50 +81,50 @@ mod tests {
 
     #[test]
     fn a_slow_loop_is_not_hung_and_one_that_stopped_is() {
-        let mut dog = Watchdog::new(at(0));
+        let mut watchdog = Watchdog::new(at(0));
         for ms in (500..60_000).step_by(500) {
             // One iteration every 4.5 s.
-            assert_eq!(dog.look(at(ms), ms / 4_500), None, "{ms}");
+            assert_eq!(watchdog.check(at(ms), ms / 4_500), None, "{ms}");
         }
-        let turns = 60_000 / 4_500;
-        let mut hung = (60_000..70_000).step_by(500).map(|ms| (ms, dog.look(at(ms), turns)));
+        let iterations = 60_000 / 4_500;
+        let mut hung = (60_000..70_000).step_by(500).map(|ms| (ms, watchdog.check(at(ms), iterations)));
         let (first, _) = hung.find(|(_, hung)| hung.is_some()).unwrap();
         assert!((63_500..65_500).contains(&first), "{first}");
         assert!(hung.all(|(_, hung)| hung.is_some()), "for as long as it lasts");
-        assert_eq!(dog.look(at(70_000), turns + 1), None, "it turns again");
+        assert_eq!(watchdog.check(at(70_000), iterations + 1), None, "it turns again");
     }
 
     #[tokio::test]
-    async fn a_data_thread_that_hangs_is_told_from_one_that_turns() {
+    async fn a_hung_data_thread_is_distinguished_from_a_running_one() {
         let (device, _reports) = crate::worker::testing::device();
-        let turns = || device.counters.turns.load(Ordering::Relaxed);
+        let iterations = || device.counters.loop_iterations.load(Ordering::Relaxed);
         let turned = async |from| {
-            while turns() == from {
+            while iterations() == from {
                 tokio::task::yield_now().await
             }
         };
-        turned(turns()).await;
+        turned(iterations()).await;
         let (begun, hangs) = tokio::sync::oneshot::channel();
         let (release, until) = std::sync::mpsc::channel();
         device.send(crate::worker::Command::Hang { begun, until }).await;
         hangs.await.unwrap();
-        let mut dog = Watchdog::new(at(0));
-        let hung = (500..=6_000).step_by(500).find_map(|ms| dog.look(at(ms), turns()));
-        assert_eq!(hung, Some(HUNG));
-        let stood_at = turns();
+        let mut watchdog = Watchdog::new(at(0));
+        let hung = (500..=6_000).step_by(500).find_map(|ms| watchdog.check(at(ms), iterations()));
+        assert_eq!(hung, Some(HANG_TIMEOUT));
+        let stood_at = iterations();
         release.send(()).unwrap();
         turned(stood_at).await;
-        assert_eq!(dog.look(at(6_500), turns()), None);
+        assert_eq!(watchdog.check(at(6_500), iterations()), None);
         device.counters.hung_ms.store(7_100, Ordering::Relaxed);
-        assert_eq!(device.counters.sick(MonotonicTime::now()).unwrap(), "its data thread has hung for 7 s");
+        assert_eq!(device.counters.failure_reason(MonotonicTime::now()).unwrap(), "its data thread has hung for 7 s");
         device.stop().await;
     }
 
     #[test]
-    fn a_watcher_that_was_away_itself_says_nothing() {
-        let mut dog = Watchdog::new(at(0));
-        assert_eq!(dog.look(at(500), 3), None);
-        assert_eq!(dog.look(at(100_000), 3), None, "the whole process was stopped");
-        assert_eq!(dog.look(at(100_500), 3), None);
+    fn a_watchdog_that_was_paused_reports_no_hang() {
+        let mut watchdog = Watchdog::new(at(0));
+        assert_eq!(watchdog.check(at(500), 3), None);
+        assert_eq!(watchdog.check(at(100_000), 3), None, "the whole process was stopped");
+        assert_eq!(watchdog.check(at(100_500), 3), None);
     }
 }

@@ -22,10 +22,10 @@ use rustix::{
     io::{Errno, ReadWriteFlags, pread, preadv2, retry_on_intr},
 };
 
-use super::{ALIGNMENT, AlignedBuffer, total};
+use super::{ALIGNMENT, AlignedBuffer, total_len};
 
 /// Minimum size for direct IO. Each operation blocks a thread, so smaller ones would leave a high-latency disk idle.
-const LEAST_BYTES: u64 = 256 << 10;
+const MIN_DIRECT_BYTES: u64 = 256 << 10;
 /// The range that one lock covers: the largest folio, and folios are aligned to their size. Other architectures may
 /// have 64 KiB pages, and 2,048 of them in a folio.
 const REGION_BYTES: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 128 << 20 };
@@ -33,7 +33,7 @@ const REGION_BYTES: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 128
 const LOCKS: usize = 256;
 
 /// The direct IO path of one data file.
-pub(super) struct Direct {
+pub(super) struct DirectIo {
     /// `None` if the file system does not support direct IO.
     file: Option<File>,
     /// A descriptor without readahead, for probing the page cache.
@@ -42,7 +42,7 @@ pub(super) struct Direct {
     locks: [RwLock<()>; LOCKS],
 }
 
-impl Direct {
+impl DirectIo {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = match OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(path) {
             Ok(file) => Some(file),
@@ -57,7 +57,7 @@ impl Direct {
 
     /// Writes the pieces if they are large and block-aligned, and returns whether it did. A sync is still needed.
     pub(super) fn try_write(&self, offset: u64, pieces: &[Bytes]) -> io::Result<bool> {
-        let length = total(pieces);
+        let length = total_len(pieces);
         let Some(file) = self.file_for(offset, length) else { return Ok(false) };
         let mut copy;
         let bytes = match pieces {
@@ -74,7 +74,12 @@ impl Direct {
     }
 
     /// Runs a buffered write of this range while no direct write is in flight in its regions.
-    pub(super) fn between_writes<T>(&self, offset: u64, length: u64, through_cache: impl FnOnce() -> T) -> T {
+    pub(super) fn with_direct_writes_excluded<T>(
+        &self,
+        offset: u64,
+        length: u64,
+        through_cache: impl FnOnce() -> T,
+    ) -> T {
         let _alone: Vec<_> =
             self.locks_of(offset, length).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner)).collect();
         through_cache()
@@ -101,7 +106,7 @@ impl Direct {
 
     fn file_for(&self, offset: u64, length: u64) -> Option<&File> {
         let is_whole = offset.is_multiple_of(ALIGNMENT as u64) && length.is_multiple_of(ALIGNMENT as u64);
-        self.file.as_ref().filter(|_| is_whole && length >= LEAST_BYTES)
+        self.file.as_ref().filter(|_| is_whole && length >= MIN_DIRECT_BYTES)
     }
 
     /// Returns a range's locks, deduplicated and in ascending order to prevent deadlock.
@@ -123,12 +128,12 @@ mod tests {
 
     use super::*;
 
-    const LARGE: usize = LEAST_BYTES as usize;
+    const LARGE: usize = MIN_DIRECT_BYTES as usize;
 
     /// Returns `None` if temporary files are on tmpfs, or do not support direct IO or `RWF_NOWAIT`.
-    fn on_a_disk() -> Option<(tempfile::NamedTempFile, Direct)> {
+    fn on_a_disk() -> Option<(tempfile::NamedTempFile, DirectIo)> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let direct = Direct::open(file.path()).unwrap();
+        let direct = DirectIo::open(file.path()).unwrap();
         let is_memory = rustix::fs::fstatfs(&file).unwrap().f_type == libc::TMPFS_MAGIC;
         let tells = preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
         (direct.file.is_some() && !is_memory && tells).then_some((file, direct))
@@ -181,7 +186,7 @@ mod tests {
         let Some((_file, direct)) = on_a_disk() else { return };
         let (done, written) = mpsc::channel();
         thread::scope(|scope| {
-            direct.between_writes(REGION_BYTES - 4096, 4096, || {
+            direct.with_direct_writes_excluded(REGION_BYTES - 4096, 4096, || {
                 scope.spawn(|| done.send(direct.try_write(0, &[pattern(LARGE)]).unwrap()));
                 assert!(direct.try_write(REGION_BYTES, &[pattern(LARGE)]).unwrap());
                 // The timeout gives a write that wrongly skips the lock time to finish.

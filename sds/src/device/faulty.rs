@@ -6,7 +6,7 @@ use super::{Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind};
 
 /// The effect of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Injected {
+pub enum FaultEffect {
     /// The operation is not done and reports an error.
     Error,
     /// The operation is done, and reports an error nevertheless.
@@ -27,7 +27,7 @@ pub struct Fault {
     /// The byte range that the operation must overlap; `None` matches any.
     pub within: Option<std::ops::Range<u64>>,
     /// The fault's effect.
-    pub injected: Injected,
+    pub effect: FaultEffect,
 }
 
 /// A device wrapper that injects faults on demand.
@@ -55,7 +55,7 @@ impl FaultyDevice {
         }
     }
 
-    fn strike(&self, op: &Op) -> Option<Injected> {
+    fn next_fault(&self, op: &Op) -> Option<FaultEffect> {
         let (offset, length) = op.extent();
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         let matches = |fault: &Fault| {
@@ -67,7 +67,7 @@ impl FaultyDevice {
             faults[index].after -= 1;
             return None;
         }
-        Some(faults.remove(index).injected)
+        Some(faults.remove(index).effect)
     }
 }
 
@@ -89,11 +89,11 @@ impl Device for FaultyDevice {
         let (kind, (offset, length)) = (op.kind(), op.extent());
         let error =
             DeviceError::Io { kind, offset, length, error: std::io::ErrorKind::Other, message: "injected".into() };
-        match self.strike(&op) {
+        match self.next_fault(&op) {
             None => self.inner.submit(op, done),
-            Some(Injected::Error) => done(Err(error)),
-            Some(Injected::ErrorAfterwards) => self.inner.submit(op, Box::new(move |_| done(Err(error)))),
-            Some(Injected::FlipBit) => self.inner.submit(
+            Some(FaultEffect::Error) => done(Err(error)),
+            Some(FaultEffect::ErrorAfterwards) => self.inner.submit(op, Box::new(move |_| done(Err(error)))),
+            Some(FaultEffect::FlipBit) => self.inner.submit(
                 op,
                 Box::new(move |outcome| {
                     done(outcome.map(|result| match result {
@@ -107,7 +107,7 @@ impl Device for FaultyDevice {
                     }));
                 }),
             ),
-            Some(Injected::Delay) => {
+            Some(FaultEffect::Delay) => {
                 self.delayed.lock().unwrap_or_else(PoisonError::into_inner).push((op, done));
             }
         }

@@ -28,11 +28,11 @@ use rustix::{
 
 use super::{
     AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, Outcome,
-    direct::Direct,
+    direct::DirectIo,
     disk::{ClaimedDisk, is_block_device},
     ground,
-    lane::{Job, Lane},
-    total,
+    lane::{IoThreadPool, Job},
+    total_len,
     uring::UringDevice,
 };
 
@@ -58,7 +58,7 @@ pub struct FileConfig {
 
 impl FileConfig {
     /// Returns the default layout: a regular file gets `PATH.journal` beside it; a raw block device holds everything.
-    pub fn beside(path: &Path) -> Self {
+    pub fn default_layout(path: &Path) -> Self {
         let mut journal = path.as_os_str().to_owned();
         journal.push(".journal");
         Self { path: path.to_owned(), journal_path: (!is_block_device(path)).then(|| journal.into()), sparse: false }
@@ -68,13 +68,13 @@ impl FileConfig {
 /// A device whose IO is done by thread pools on a file or raw block device.
 pub struct FileDevice {
     files: Arc<Files>,
-    journal: Lane,
-    reads: Lane,
-    writes: Lane,
+    journal: IoThreadPool,
+    reads: IoThreadPool,
+    writes: IoThreadPool,
     /// Syncs have their own thread, because one takes milliseconds and data writes continue meanwhile.
-    syncs: Lane,
+    syncs: IoThreadPool,
     /// Offsets and lengths for [`Device::evict_after_sync`]: at most one for each write since the last sync.
-    unwanted: Mutex<Vec<(u64, u64)>>,
+    to_evict: Mutex<Vec<(u64, u64)>>,
 }
 
 impl FileDevice {
@@ -102,14 +102,14 @@ impl FileDevice {
         let files = Arc::new(Files::open(config)?);
         let start = |name: &str, threads| {
             let files = Arc::clone(&files);
-            Lane::start(name, threads, move |(op, done): Job| done(files.execute(op)))
+            IoThreadPool::start(name, threads, move |(op, done): Job| done(files.execute(op)))
         };
         Ok(Self {
             journal: start("journal", 1)?,
             reads: start("read", READ_THREADS)?,
             writes: start("write", WRITE_THREADS)?,
             syncs: start("sync", 1)?,
-            unwanted: Mutex::default(),
+            to_evict: Mutex::default(),
             files,
         })
     }
@@ -133,7 +133,7 @@ impl FileDevice {
 
     /// Queues a sync. Evicts cached ranges after the completion, so that no acknowledgement waits for the eviction.
     fn sync(&self, done: Completion) {
-        let unwanted = std::mem::take(&mut *self.unwanted.lock().unwrap_or_else(PoisonError::into_inner));
+        let unwanted = std::mem::take(&mut *self.to_evict.lock().unwrap_or_else(PoisonError::into_inner));
         let files = Arc::clone(&self.files);
         let done = move |outcome| {
             done(outcome);
@@ -148,7 +148,7 @@ impl Device for FileDevice {
         self.files.capacity
     }
 
-    fn split(&self) -> Option<u64> {
+    fn data_file_offset(&self) -> Option<u64> {
         self.files.front.as_ref().map(|_| self.files.front_bytes)
     }
 
@@ -174,13 +174,13 @@ impl Device for FileDevice {
     }
 
     fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
-        let Ok((file, at)) = self.files.place(offset, buffer.len() as u64) else { return false };
+        let Ok((file, at)) = self.files.locate(offset, buffer.len() as u64) else { return false };
         let length = buffer.len();
         preadv2(file, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT).is_ok_and(|read| read == length)
     }
 
     fn evict_after_sync(&self, offset: u64, length: u64) {
-        self.unwanted.lock().unwrap_or_else(PoisonError::into_inner).push((offset, length));
+        self.to_evict.lock().unwrap_or_else(PoisonError::into_inner).push((offset, length));
     }
 
     fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
@@ -191,7 +191,7 @@ impl Device for FileDevice {
 struct Files {
     data: File,
     /// The same file, for large reads and writes.
-    uncached: Direct,
+    uncached: DirectIo,
     /// The front part, if it has a file of its own.
     front: Option<File>,
     /// `O_DSYNC` descriptor of the front file; `durable_data` is that of the data file.
@@ -215,7 +215,7 @@ impl Files {
             // Do not lock `data`: an `io_uring` read keeps it open after a kill, which would lock out the next process.
             lock(&durable_data)?;
         }
-        if !is_block && let Err(error) = ground::own_blocks(&data) {
+        if !is_block && let Err(error) = ground::unshare_blocks(&data) {
             let path = config.path.display();
             tracing::warn!(%path, %error, "cannot unshare reflinked blocks; overwrites may run out of space");
         }
@@ -234,12 +234,12 @@ impl Files {
         front.as_ref().map_or(Ok(()), File::sync_data)?;
         let capacity = front_bytes + data_bytes;
         let sparse = config.sparse;
-        let uncached = Direct::open(&config.path)?;
+        let uncached = DirectIo::open(&config.path)?;
         Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, sparse, disk })
     }
 
     /// Maps a device range to its file and file offset. The range must not straddle the two files.
-    fn place(&self, offset: u64, length: u64) -> io::Result<(&File, u64)> {
+    fn locate(&self, offset: u64, length: u64) -> io::Result<(&File, u64)> {
         match &self.front {
             Some(front) if offset < self.front_bytes && offset + length <= self.front_bytes => Ok((front, offset)),
             Some(_) if offset < self.front_bytes && length > 0 => {
@@ -269,7 +269,7 @@ impl Files {
                 self.data.sync_data()?;
             }
             Op::Allocate { offset, length } => {
-                let (file, at) = self.place(offset, length)?;
+                let (file, at) = self.locate(offset, length)?;
                 match fallocate(file, FallocateFlags::KEEP_SIZE, at, length) {
                     // Without `fallocate` support, lack of space shows only on write.
                     Ok(()) | Err(Errno::OPNOTSUPP) => {}
@@ -277,7 +277,7 @@ impl Files {
                 }
             }
             Op::Discard { offset, length } => {
-                let (file, at) = self.place(offset, length)?;
+                let (file, at) = self.locate(offset, length)?;
                 let discarded = match &self.disk {
                     Some(disk) if offset >= self.front_bytes => disk.discard(at, length),
                     _ => fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length),
@@ -293,7 +293,7 @@ impl Files {
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<BytesMut> {
-        let (file, at) = self.place(offset, length as u64)?;
+        let (file, at) = self.locate(offset, length as u64)?;
         if offset >= self.front_bytes
             && let Some(bytes) = self.uncached.try_read(at, length)?
         {
@@ -303,24 +303,24 @@ impl Files {
     }
 
     fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        let length = total(data);
-        let (file, at) = self.place(offset, length)?;
+        let length = total_len(data);
+        let (file, at) = self.locate(offset, length)?;
         if offset >= self.front_bytes && self.uncached.try_write(at, data)? {
             return Ok(());
         }
-        self.uncached.between_writes(at, length, || write_pieces(file, at, data))
+        self.uncached.with_direct_writes_excluded(at, length, || write_pieces(file, at, data))
     }
 
     /// Drops a range from the page cache. Only clean pages go, so no later write is lost; a failure only wastes memory.
     fn evict(&self, offset: u64, length: u64) {
-        if let Ok((file, at)) = self.place(offset, length) {
+        if let Ok((file, at)) = self.locate(offset, length) {
             let _ = fadvise(file, at, NonZeroU64::new(length), Advice::DontNeed);
         }
     }
 
     fn write_durable(&self, offset: u64, data: &AlignedBuffer) -> io::Result<()> {
         let in_front = offset < self.front_bytes;
-        let (_, at) = self.place(offset, data.len() as u64)?;
+        let (_, at) = self.locate(offset, data.len() as u64)?;
         let file = if in_front { self.durable_front.as_ref() } else { None }.unwrap_or(&self.durable_data);
         file.write_all_at(data.as_slice(), at)
     }
@@ -395,7 +395,7 @@ fn create_files(
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
         made.push(path.to_owned());
         lock(&file)?;
-        ground::in_place(&file);
+        ground::set_nocow(&file);
         io::Result::Ok(file)
     };
     let _claim = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
@@ -414,11 +414,11 @@ fn create_files(
     match &config.journal_path {
         Some(path) => {
             let mut front = fresh(path, made)?;
-            fill(&mut front, front_bytes)?;
+            zero_fill(&mut front, front_bytes)?;
         }
         None => {
             data.seek(SeekFrom::Start(0))?;
-            fill(&mut data, front_bytes)?;
+            zero_fill(&mut data, front_bytes)?;
         }
     }
     data.sync_all()?;
@@ -430,7 +430,7 @@ fn create_files(
     Ok(())
 }
 
-fn fill(file: &mut File, bytes: u64) -> io::Result<()> {
+fn zero_fill(file: &mut File, bytes: u64) -> io::Result<()> {
     let zeros = vec![0; FILL_BYTES];
     let mut left = bytes;
     while left > 0 {

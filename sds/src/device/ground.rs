@@ -29,17 +29,17 @@ const BCACHEFS: u64 = 0xca45_1a4e;
 
 /// Why overwriting a device's allocated space may fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Doubt {
+pub enum SpaceRisk {
     /// The named file system is copy-on-write.
-    Copies(&'static str),
+    CopyOnWrite(&'static str),
     /// The disk is a thin volume of the named kind, which depends on free space in its pool.
     Thin(&'static str),
 }
 
-impl std::fmt::Display for Doubt {
+impl std::fmt::Display for SpaceRisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Copies(name) => write!(
+            Self::CopyOnWrite(name) => write!(
                 f,
                 "{name} is copy-on-write, so overwrites need free space and the device goes down when the file \
                      system is full; use a raw disk, XFS or ext4"
@@ -54,34 +54,34 @@ impl std::fmt::Display for Doubt {
 }
 
 /// Classifies a file by its file system's magic number. `in_place`: the file is marked NOCOW.
-const fn of_file_system(magic: u64, in_place: bool) -> Option<Doubt> {
+const fn file_system_risk(magic: u64, in_place: bool) -> Option<SpaceRisk> {
     match magic {
-        BTRFS if !in_place => Some(Doubt::Copies("btrfs")),
-        ZFS => Some(Doubt::Copies("ZFS")),
-        BCACHEFS => Some(Doubt::Copies("bcachefs")),
+        BTRFS if !in_place => Some(SpaceRisk::CopyOnWrite("btrfs")),
+        ZFS => Some(SpaceRisk::CopyOnWrite("ZFS")),
+        BCACHEFS => Some(SpaceRisk::CopyOnWrite("bcachefs")),
         _ => None,
     }
 }
 
 /// Classifies a block device by its kernel name and the names of the device-mapper volumes beneath it. LVM gives the
 /// inner volume of a thin pool the suffix `-tpool`, and that of a compressing pool `-vpool`.
-fn of_disk<'a>(name: &str, mut beneath: impl Iterator<Item = &'a str>) -> Option<Doubt> {
+fn disk_risk<'a>(name: &str, mut beneath: impl Iterator<Item = &'a str>) -> Option<SpaceRisk> {
     if name.strip_prefix("zd").is_some_and(|number| number.starts_with(|first: char| first.is_ascii_digit())) {
-        return Some(Doubt::Thin("a ZFS volume"));
+        return Some(SpaceRisk::Thin("a ZFS volume"));
     }
     let pool = |name: &str| name.ends_with("-tpool") || name.ends_with("-vpool");
-    beneath.any(pool).then_some(Doubt::Thin("an LVM thin volume"))
+    beneath.any(pool).then_some(SpaceRisk::Thin("an LVM thin volume"))
 }
 
 /// Returns why space may not be guaranteed on an existing device file or raw disk; `None` if no risk is known.
 ///
 /// # Errors
 /// The operating system's error.
-pub fn of_device(path: &Path) -> io::Result<Option<Doubt>> {
+pub fn device_risk(path: &Path) -> io::Result<Option<SpaceRisk>> {
     let file = File::open(path)?;
     let metadata = file.metadata()?;
     if !metadata.file_type().is_block_device() {
-        return Ok(of_file_system(magic(&file)?, is_in_place(&file)));
+        return Ok(file_system_risk(magic(&file)?, is_nocow(&file)));
     }
     let number = metadata.rdev();
     let system = Path::new("/sys/dev/block").join(format!("{}:{}", major(number), minor(number)));
@@ -91,20 +91,20 @@ pub fn of_device(path: &Path) -> io::Result<Option<Doubt>> {
     let slaves = std::fs::read_dir(system.join("slaves")).into_iter().flatten().flatten();
     let names = slaves.filter_map(|slave| std::fs::read_to_string(slave.path().join("dm/name")).ok());
     let names: Vec<String> = names.map(|name| name.trim().to_owned()).collect();
-    Ok(of_disk(&name, names.iter().map(String::as_str)))
+    Ok(disk_risk(&name, names.iter().map(String::as_str)))
 }
 
-/// Like [`of_device`], for device files that are to be created in `directory`.
+/// Like [`device_risk`], for device files that are to be created in `directory`.
 ///
 /// # Errors
 /// The operating system's error.
-pub fn of_new_file_in(directory: &Path) -> io::Result<Option<Doubt>> {
+pub fn directory_risk(directory: &Path) -> io::Result<Option<SpaceRisk>> {
     // New device files are marked NOCOW.
-    Ok(of_file_system(magic(&File::open(directory)?)?, true))
+    Ok(file_system_risk(magic(&File::open(directory)?)?, true))
 }
 
 /// Marks a new, empty file NOCOW on btrfs. A failure is ignored here, because opening the device reports it.
-pub(super) fn in_place(file: &File) {
+pub(super) fn set_nocow(file: &File) {
     if magic(file).is_ok_and(|magic| magic == BTRFS)
         && let Ok(flags) = ioctl_getflags(file)
     {
@@ -112,7 +112,7 @@ pub(super) fn in_place(file: &File) {
     }
 }
 
-fn is_in_place(file: &File) -> bool {
+fn is_nocow(file: &File) -> bool {
     ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
 }
 
@@ -120,7 +120,7 @@ fn is_in_place(file: &File) -> bool {
 ///
 /// # Errors
 /// The operating system's error, usually lack of space.
-pub(super) fn own_blocks(file: &File) -> io::Result<()> {
+pub(super) fn unshare_blocks(file: &File) -> io::Result<()> {
     if magic(file)? != XFS {
         return Ok(());
     }
@@ -202,7 +202,7 @@ mod tests {
 
     /// Creates a device with 64 MiB of data.
     fn device(path: &Path) -> FileConfig {
-        let config = FileConfig::beside(path);
+        let config = FileConfig::default_layout(path);
         drop(FileDevice::create(&config, MIB, 100 * MIB, false).unwrap());
         let file = File::options().write(true).open(path).unwrap();
         file.write_all_at(&vec![7; 64 * MIB as usize], 0).unwrap();
@@ -220,19 +220,19 @@ mod tests {
     #[test]
     fn a_device_on_a_full_btrfs_can_be_written_again() {
         let Some(mounted) = Mounted::new(&["mkfs.btrfs", "-q"]) else { return };
-        assert_eq!(of_new_file_in(mounted.path("x").parent().unwrap()).unwrap(), None);
+        assert_eq!(directory_risk(mounted.path("x").parent().unwrap()).unwrap(), None);
         let (ours, others) = (mounted.path("device"), mounted.path("others"));
         device(&ours);
-        assert_eq!(of_device(&ours).unwrap(), None);
+        assert_eq!(device_risk(&ours).unwrap(), None);
         std::fs::write(&others, vec![7; 64 * MIB as usize]).unwrap();
-        assert_eq!(of_device(&others).unwrap(), Some(Doubt::Copies("btrfs")));
+        assert_eq!(device_risk(&others).unwrap(), Some(SpaceRisk::CopyOnWrite("btrfs")));
         mounted.fill();
         overwrite(&ours).unwrap();
         assert!(overwrite(&others).is_err(), "else this proves nothing");
     }
 
     #[test]
-    fn a_device_of_which_there_is_a_copy_has_its_own_space_once_it_was_opened() {
+    fn opening_a_reflinked_device_unshares_its_blocks() {
         let Some(mounted) = Mounted::new(&["mkfs.xfs", "-q", "-m", "reflink=1"]) else { return };
         let paths = ["opened", "not"].map(|name| mounted.path(name));
         let configs = [device(&paths[0]), device(&paths[1])];
@@ -247,26 +247,26 @@ mod tests {
     }
 
     #[test]
-    fn space_is_doubted_where_overwriting_takes_new_one() {
+    fn copy_on_write_file_systems_are_detected() {
         let (tmpfs, overlayfs, ext4) = (0x0102_1994, 0x794c_7630, 0xef53);
         for magic in [tmpfs, overlayfs, ext4, XFS] {
-            assert_eq!(of_file_system(magic, false), None, "{magic:x}");
+            assert_eq!(file_system_risk(magic, false), None, "{magic:x}");
         }
-        assert_eq!(of_file_system(BTRFS, false), Some(Doubt::Copies("btrfs")));
-        assert_eq!(of_file_system(BTRFS, true), None, "it is written in place");
-        assert_eq!(of_file_system(ZFS, true), Some(Doubt::Copies("ZFS")));
-        assert_eq!(of_file_system(BCACHEFS, true), Some(Doubt::Copies("bcachefs")));
+        assert_eq!(file_system_risk(BTRFS, false), Some(SpaceRisk::CopyOnWrite("btrfs")));
+        assert_eq!(file_system_risk(BTRFS, true), None, "it is written in place");
+        assert_eq!(file_system_risk(ZFS, true), Some(SpaceRisk::CopyOnWrite("ZFS")));
+        assert_eq!(file_system_risk(BCACHEFS, true), Some(SpaceRisk::CopyOnWrite("bcachefs")));
     }
 
     #[test]
-    fn thin_volumes_are_known_by_what_is_beneath_them() {
-        let thin = Some(Doubt::Thin("an LVM thin volume"));
-        assert_eq!(of_disk("dm-4", ["data-pool-tpool"].into_iter()), thin);
-        assert_eq!(of_disk("dm-4", ["data-linear", "data-pool-vpool"].into_iter()), thin);
-        assert_eq!(of_disk("dm-4", ["crypt"].into_iter()), None);
-        assert_eq!(of_disk("zd16", [].into_iter()), Some(Doubt::Thin("a ZFS volume")));
+    fn thin_volumes_are_detected_by_their_backing_devices() {
+        let thin = Some(SpaceRisk::Thin("an LVM thin volume"));
+        assert_eq!(disk_risk("dm-4", ["data-pool-tpool"].into_iter()), thin);
+        assert_eq!(disk_risk("dm-4", ["data-linear", "data-pool-vpool"].into_iter()), thin);
+        assert_eq!(disk_risk("dm-4", ["crypt"].into_iter()), None);
+        assert_eq!(disk_risk("zd16", [].into_iter()), Some(SpaceRisk::Thin("a ZFS volume")));
         for disk in ["nvme0n1", "sda", "loop3", "vdb", "zdisk"] {
-            assert_eq!(of_disk(disk, [].into_iter()), None, "{disk}");
+            assert_eq!(disk_risk(disk, [].into_iter()), None, "{disk}");
         }
     }
 }

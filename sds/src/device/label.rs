@@ -42,7 +42,7 @@ impl Label {
     pub const TAIL_BYTES: u64 = 32 << 10;
 
     /// Builds the label, with GUID `id`, for a store in the first `used_bytes`. Returns `None` unless on a raw disk.
-    pub fn of(device: &dyn Device, used_bytes: u64, id: Uuid) -> Option<Self> {
+    pub fn for_device(device: &dyn Device, used_bytes: u64, id: Uuid) -> Option<Self> {
         Some(Self::new(device.disk_layout()?, device.capacity(), used_bytes, id))
     }
 

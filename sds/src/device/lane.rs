@@ -24,25 +24,25 @@ struct Queue {
 struct State {
     jobs: VecDeque<Job>,
     closed: bool,
-    /// Workers waiting for a job; `refused` counts blocked submitters. Both avoid needless wake-up system calls.
+    /// Workers waiting for a job; `blocked` counts blocked submitters. Both avoid needless wake-up system calls.
     idle: usize,
-    refused: usize,
+    blocked: usize,
 }
 
 /// Threads and their queue; dropping it finishes what is queued and joins the threads.
-pub(super) struct Lane {
+pub(super) struct IoThreadPool {
     queue: Arc<Queue>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Lane {
+impl IoThreadPool {
     pub(super) fn start(
         name: &str,
         threads: usize,
         execute: impl Fn(Job) + Send + Sync + Clone + 'static,
     ) -> io::Result<Self> {
         let queue = Arc::new(Queue {
-            state: Mutex::new(State { jobs: VecDeque::new(), closed: false, idle: 0, refused: 0 }),
+            state: Mutex::new(State { jobs: VecDeque::new(), closed: false, idle: 0, blocked: 0 }),
             not_empty: Condvar::new(),
             not_full: Condvar::new(),
         });
@@ -62,9 +62,9 @@ impl Lane {
     pub(super) fn push(&self, job: Job) {
         let mut state = self.queue.state.lock().unwrap_or_else(PoisonError::into_inner);
         while state.jobs.len() >= QUEUE_JOBS && !state.closed {
-            state.refused += 1;
+            state.blocked += 1;
             state = self.queue.not_full.wait(state).unwrap_or_else(PoisonError::into_inner);
-            state.refused -= 1;
+            state.blocked -= 1;
         }
         if state.closed {
             drop(state);
@@ -85,7 +85,7 @@ impl Queue {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             if let Some(job) = state.jobs.pop_front() {
-                let wakes = state.refused > 0;
+                let wakes = state.blocked > 0;
                 drop(state);
                 if wakes {
                     self.not_full.notify_one();
@@ -102,7 +102,7 @@ impl Queue {
     }
 }
 
-impl Drop for Lane {
+impl Drop for IoThreadPool {
     fn drop(&mut self) {
         self.queue.state.lock().unwrap_or_else(PoisonError::into_inner).closed = true;
         self.queue.not_empty.notify_all();

@@ -21,11 +21,11 @@ pub const SECTORS: usize = ALIGNMENT / SECTOR;
 
 /// A page that was written and not synced when power failed.
 #[derive(Clone, Copy, Debug)]
-pub struct Unsynced {
+pub struct UnsyncedPage {
     /// The page's position in write order.
     pub number: usize,
     /// The total number of unsynced page writes.
-    pub of: usize,
+    pub total: usize,
 }
 
 /// How often a slow operation has to be chosen in a row to run.
@@ -41,7 +41,7 @@ pub struct MemoryDevice {
 
 /// A durability guarantee that the device violates on purpose, to prove that a crash checker notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lie {
+pub enum DurabilityBug {
     /// Durable writes are not made durable.
     WriteDurable,
     /// Syncs do nothing.
@@ -50,7 +50,7 @@ pub enum Lie {
 
 #[derive(Default)]
 struct State {
-    lie: Option<Lie>,
+    lie: Option<DurabilityBug>,
     durable: BTreeMap<u64, Page>,
     /// What reads see; pages not here are as in `durable`.
     visible: BTreeMap<u64, Page>,
@@ -82,7 +82,7 @@ impl MemoryDevice {
     }
 
     /// Makes the device violate the given guarantee.
-    pub fn set_lie(&self, lie: Lie) {
+    pub fn set_durability_bug(&self, lie: DurabilityBug) {
         self.state().lie = Some(lie);
     }
 
@@ -117,7 +117,7 @@ impl MemoryDevice {
 
     /// Simulates a power loss. This device stops responding, and the returned one holds what survived.
     pub fn crash(&self, random: &mut impl Rng) -> Arc<Self> {
-        let survivor = self.after_power_cut(|_| {
+        let survivor = self.after_power_loss(|_| {
             let (all, none) = (random.random_ratio(1, 3), random.random_ratio(1, 3));
             let mut kept = [all; SECTORS];
             kept.iter_mut().for_each(|kept| *kept = *kept || (!none && random.random()));
@@ -131,7 +131,7 @@ impl MemoryDevice {
 
     /// Returns what would survive a power loss at this point, leaving this device running. `keep` chooses the surviving
     /// sectors of each unsynced page; it is called in write order, with in-flight operations last.
-    pub fn after_power_cut(&self, mut keep: impl FnMut(Unsynced) -> [bool; SECTORS]) -> Arc<Self> {
+    pub fn after_power_loss(&self, mut keep: impl FnMut(UnsyncedPage) -> [bool; SECTORS]) -> Arc<Self> {
         let state = self.state();
         let mut cut = State {
             durable: state.durable.clone(),
@@ -144,10 +144,10 @@ impl MemoryDevice {
             cut.execute_as_unsynced(op);
         }
         drop(state);
-        let of = cut.unsynced.len();
+        let total = cut.unsynced.len();
         for (number, (_, page, content)) in cut.unsynced.into_iter().enumerate() {
             let target = cut.durable.entry(page).or_insert_with(|| Box::new([0; ALIGNMENT]));
-            for (sector, kept) in keep(Unsynced { number, of }).into_iter().enumerate() {
+            for (sector, kept) in keep(UnsyncedPage { number, total }).into_iter().enumerate() {
                 let bytes = sector * SECTOR..(sector + 1) * SECTOR;
                 if kept {
                     target[bytes.clone()].copy_from_slice(&content[bytes]);
@@ -211,8 +211,8 @@ impl State {
                 self.read(offset, &mut buffer);
                 return Done::Read(buffer);
             }
-            Op::WriteDurable { .. } if self.lie == Some(Lie::WriteDurable) => self.execute_as_unsynced(&op),
-            Op::Sync if self.lie == Some(Lie::Sync) => {}
+            Op::WriteDurable { .. } if self.lie == Some(DurabilityBug::WriteDurable) => self.execute_as_unsynced(&op),
+            Op::Sync if self.lie == Some(DurabilityBug::Sync) => {}
             Op::WriteDurable { offset, data } => {
                 let first = self.writes;
                 self.write(offset, data.as_slice());

@@ -37,12 +37,12 @@ pub use self::{
     disk::DiskLayout,
     file::{FileConfig, FileDevice},
     label::Label,
-    timed::{Meter, TimedDevice},
+    timed::{LatencyMeter, TimedDevice},
 };
 #[cfg(test)]
 pub use self::{
-    faulty::{Fault, FaultyDevice, Injected},
-    memory::{Lie, MemoryDevice, SECTORS, Unsynced},
+    faulty::{Fault, FaultEffect, FaultyDevice},
+    memory::{DurabilityBug, MemoryDevice, SECTORS, UnsyncedPage},
 };
 
 /// Durable writes start and end on multiples of this: the unit of direct IO and of untorn writes.
@@ -119,7 +119,7 @@ pub enum OpKind {
 
 impl OpKind {
     /// Returns whether this is foreground IO. Background operations come in bursts and do not reflect disk latency.
-    pub const fn is_waited_for(self) -> bool {
+    pub const fn is_foreground(self) -> bool {
         !matches!(self, Self::Allocate | Self::Discard)
     }
 }
@@ -141,10 +141,10 @@ impl Op {
     pub fn extent(&self) -> (u64, u64) {
         match self {
             Self::Read { offset, length } => (*offset, *length as u64),
-            Self::Write { offset, data } => (*offset, total(data)),
+            Self::Write { offset, data } => (*offset, total_len(data)),
             Self::WriteMany { writes } => {
                 let first = writes.iter().map(|(offset, _)| *offset).min().unwrap_or(0);
-                let end = writes.iter().map(|(offset, data)| offset.saturating_add(total(data))).max().unwrap_or(0);
+                let end = writes.iter().map(|(offset, data)| offset.saturating_add(total_len(data))).max().unwrap_or(0);
                 (first, end - first)
             }
             Self::WriteDurable { offset, data } => (*offset, data.len() as u64),
@@ -169,7 +169,7 @@ impl Op {
 }
 
 /// Returns the total length of all pieces.
-fn total(data: &[Bytes]) -> u64 {
+fn total_len(data: &[Bytes]) -> u64 {
     data.iter().map(|piece| piece.len() as u64).sum()
 }
 
@@ -243,7 +243,7 @@ pub trait Device: Send + Sync + 'static {
     fn capacity(&self) -> u64;
 
     /// Returns where the data file starts, if the front part has its own file. No operation may straddle this offset.
-    fn split(&self) -> Option<u64> {
+    fn data_file_offset(&self) -> Option<u64> {
         None
     }
 
@@ -270,7 +270,7 @@ pub trait Device: Send + Sync + 'static {
     fn evict_after_sync(&self, _offset: u64, _length: u64) {}
 
     /// Returns a second handle that does small reads through `io_uring`, in a local task of the calling thread. That
-    /// thread must therefore never block on a read of this handle, as [`read_now`] does.
+    /// thread must therefore never block on a read of this handle, as [`read_blocking`] does.
     ///
     /// # Errors
     /// If the device or the kernel does not support it. The original handle keeps working either way.
@@ -293,7 +293,7 @@ pub fn run(device: &dyn Device, op: Op) -> Outcome {
 ///
 /// # Errors
 /// The operation's error.
-pub fn read_now(device: &dyn Device, offset: u64, length: usize) -> Result<BytesMut, DeviceError> {
+pub fn read_blocking(device: &dyn Device, offset: u64, length: usize) -> Result<BytesMut, DeviceError> {
     match run(device, Op::Read { offset, length })? {
         Done::Read(bytes) => Ok(bytes),
         Done::Ok => Err(DeviceError::Closed),

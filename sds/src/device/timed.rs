@@ -18,7 +18,7 @@ use super::{Completion, Device, DiskLayout, Op, OpKind};
 
 /// A device's latency statistics. Latencies run from submission to completion.
 #[derive(Debug, Default)]
-pub struct Meter {
+pub struct LatencyMeter {
     /// [`Op::Read`].
     pub reads: Histogram,
     /// [`Op::Write`].
@@ -31,21 +31,21 @@ pub struct Meter {
     /// The total latency of all completed foreground operations, in microseconds.
     spent_us: AtomicU64,
     next: AtomicU64,
-    under_way: Mutex<BTreeMap<u64, MonotonicTime>>,
+    in_flight: Mutex<BTreeMap<u64, MonotonicTime>>,
 }
 
-impl Meter {
+impl LatencyMeter {
     /// Starts timing an operation. Background operations are not tracked, because they do not indicate a hung disk.
     fn begin(&self, kind: OpKind, now: MonotonicTime) -> u64 {
         let number = self.next.fetch_add(1, Relaxed);
-        if kind.is_waited_for() {
-            self.under_way.lock().unwrap_or_else(PoisonError::into_inner).insert(number, now);
+        if kind.is_foreground() {
+            self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).insert(number, now);
         }
         number
     }
 
     fn end(&self, number: u64, kind: OpKind, now: MonotonicTime) {
-        let begun = self.under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+        let begun = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
         let took = begun.map(|begun| now.since(begun)).unwrap_or_default();
         match kind {
             OpKind::Read => self.reads.record(took),
@@ -54,7 +54,7 @@ impl Meter {
             OpKind::Sync => self.syncs.record(took),
             OpKind::Allocate | OpKind::Discard => {}
         }
-        if !kind.is_waited_for() {
+        if !kind.is_foreground() {
             return;
         }
         self.completed.fetch_add(1, Relaxed);
@@ -67,22 +67,22 @@ impl Meter {
     }
 
     /// Returns the age of the oldest foreground operation in flight.
-    pub fn oldest(&self, now: MonotonicTime) -> Option<Duration> {
-        let under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn oldest_in_flight(&self, now: MonotonicTime) -> Option<Duration> {
+        let under_way = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
         under_way.first_key_value().map(|(_, begun)| now.since(*begun))
     }
 }
 
-/// A device wrapper that records latencies in a [`Meter`].
+/// A device wrapper that records latencies in a [`LatencyMeter`].
 pub struct TimedDevice {
     inner: Arc<dyn Device>,
-    meter: Arc<Meter>,
+    meter: Arc<LatencyMeter>,
 }
 
 impl TimedDevice {
     /// Wraps `inner`, and returns the wrapper and its meter.
-    pub fn new(inner: Arc<dyn Device>) -> (Arc<Self>, Arc<Meter>) {
-        let meter = Arc::<Meter>::default();
+    pub fn new(inner: Arc<dyn Device>) -> (Arc<Self>, Arc<LatencyMeter>) {
+        let meter = Arc::<LatencyMeter>::default();
         (Arc::new(Self { inner, meter: Arc::clone(&meter) }), meter)
     }
 }
@@ -92,8 +92,8 @@ impl Device for TimedDevice {
         self.inner.capacity()
     }
 
-    fn split(&self) -> Option<u64> {
-        self.inner.split()
+    fn data_file_offset(&self) -> Option<u64> {
+        self.inner.data_file_offset()
     }
 
     fn is_thin(&self) -> bool {
@@ -131,10 +131,10 @@ impl Device for TimedDevice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::device::{Fault, FaultyDevice, Injected, MemoryDevice, run};
+    use crate::device::{Fault, FaultEffect, FaultyDevice, MemoryDevice, run};
 
     #[test]
-    fn each_kind_is_counted_and_what_hangs_is_seen_until_it_ends() {
+    fn each_kind_is_counted_and_a_hung_operation_is_visible_until_it_completes() {
         let faulty = FaultyDevice::new(MemoryDevice::new(1 << 20));
         let (device, meter) = TimedDevice::new(Arc::clone(&faulty) as _);
         let read = || Op::Read { offset: 0, length: 4096 };
@@ -145,13 +145,16 @@ mod tests {
         let counts = [&meter.reads, &meter.writes, &meter.syncs].map(|kind| kind.snapshot().count());
         assert_eq!((counts, meter.completed().0), ([2, 0, 1], 3), "a discard says nothing of a disk");
         let now = MonotonicTime::now();
-        assert_eq!(meter.oldest(now), None);
-        faulty.inject(Fault { kind: OpKind::Read, after: 0, within: None, injected: Injected::Delay });
+        assert_eq!(meter.oldest_in_flight(now), None);
+        faulty.inject(Fault { kind: OpKind::Read, after: 0, within: None, effect: FaultEffect::Delay });
         device.submit(read(), Box::new(drop));
         run(device.as_ref(), Op::Sync).unwrap();
         let later = MonotonicTime::from_start(now.since_boot() + Duration::from_secs(3600));
-        assert!(meter.oldest(later).is_some_and(|age| age > Duration::from_secs(3500)), "others went past it");
+        assert!(
+            meter.oldest_in_flight(later).is_some_and(|age| age > Duration::from_secs(3500)),
+            "others went past it"
+        );
         faulty.release();
-        assert_eq!((meter.oldest(later), meter.reads.snapshot().count()), (None, 3));
+        assert_eq!((meter.oldest_in_flight(later), meter.reads.snapshot().count()), (None, 3));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::limits::{JOIN_RETRY, JOIN_RETRY_MOST};
+use super::limits::{MAX_RESYNC_RETRY, RESYNC_RETRY};
 
 /// Counts consecutive failures.
 #[derive(Clone, Copy, Default, Debug)]
@@ -13,14 +13,14 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Records a failure and returns the retry delay. `jitter` is uniformly random.
-    pub(super) fn failed(&mut self, jitter: u16) -> Duration {
-        let pause = self.doubled(JOIN_RETRY, JOIN_RETRY_MOST);
+    pub(super) fn next_delay(&mut self, jitter: u16) -> Duration {
+        let pause = self.next_delay_within(RESYNC_RETRY, MAX_RESYNC_RETRY);
         pause - pause / 4 * u32::from(jitter) / u32::from(u16::MAX)
     }
 
-    /// Like `failed`, with the given bounds and no jitter.
-    pub(super) fn doubled(&mut self, first: Duration, most: Duration) -> Duration {
-        let pause = first.saturating_mul(1 << self.failures.min(16)).min(most);
+    /// Like `next_delay`, with the given bounds and no jitter.
+    pub(super) fn next_delay_within(&mut self, first: Duration, max: Duration) -> Duration {
+        let pause = first.saturating_mul(1 << self.failures.min(16)).min(max);
         self.failures = self.failures.saturating_add(1);
         pause
     }
@@ -33,13 +33,13 @@ mod tests {
     #[test]
     fn it_doubles_to_a_minute_and_jitter_takes_up_to_a_quarter() {
         let (mut late, mut early) = (Backoff::default(), Backoff::default());
-        let pauses: Vec<_> = (0..9).map(|_| late.failed(0).as_secs()).collect();
+        let pauses: Vec<_> = (0..9).map(|_| late.next_delay(0).as_secs()).collect();
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
-        let (first, most) = (Duration::from_millis(50), Duration::from_secs(5));
+        let (first, max) = (Duration::from_millis(50), Duration::from_secs(5));
         let mut refused = Backoff::default();
-        let pauses: Vec<_> = (0..9).map(|_| refused.doubled(first, most).as_millis()).collect();
+        let pauses: Vec<_> = (0..9).map(|_| refused.next_delay_within(first, max).as_millis()).collect();
         assert_eq!(pauses, [50, 100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000]);
-        let pauses: Vec<_> = (0..7).map(|_| early.failed(u16::MAX).as_millis()).collect();
+        let pauses: Vec<_> = (0..7).map(|_| early.next_delay(u16::MAX).as_millis()).collect();
         assert_eq!(pauses, [750, 1_500, 3_000, 6_000, 12_000, 24_000, 45_000]);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{ChunkId, Member, Sequence};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
 use super::limits::LIST_PAGE;
 use super::message::Body;
@@ -15,39 +15,39 @@ use super::types::{ChunkEntry, OrderedWrite, Round};
 
 /// The state of a secondary in one epoch.
 #[derive(Debug)]
-pub(super) struct Backup {
+pub(super) struct Secondary {
     primary: Member,
     /// The primary's current attempt. Messages with an older round are late arrivals from a broken connection.
     round: Round,
     opened: bool,
     /// The sequence received last (S4).
     received: Sequence,
-    gap_told: Option<Sequence>,
+    gap_reported: Option<Sequence>,
     reserved: bool,
     /// The chunk that the primary has locked for a scrub repair. Cleared by the next write to the chunk or by a
     /// reconnect, so that a late `Fix` from a broken connection cannot undo later writes.
-    mending: Option<ChunkId>,
+    repairing: Option<ChunkId>,
     /// Chunk stacks whose checksums were sent to the primary during reconciliation, until their delta arrives.
     compared: BTreeSet<ChunkId>,
 }
 
-impl Backup {
+impl Secondary {
     pub(super) fn new(primary: Member) -> Self {
         Self {
             primary,
             round: Round(0),
             opened: false,
             received: Sequence(0),
-            gap_told: None,
+            gap_reported: None,
             reserved: false,
-            mending: None,
+            repairing: None,
             compared: BTreeSet::new(),
         }
     }
 
     /// Returns whether a delta for this chunk stack may be in flight, in which case its layers must not be merged.
-    pub(super) fn is_compared(&self, place: ChunkId) -> bool {
-        self.mending == Some(place) || self.compared.contains(&place)
+    pub(super) fn is_being_compared(&self, stack: ChunkId) -> bool {
+        self.repairing == Some(stack) || self.compared.contains(&stack)
     }
 
     pub(super) fn is_opened(&self) -> bool {
@@ -64,9 +64,9 @@ impl Backup {
     }
 
     /// Resets per-connection state. The primary starts a new connection by resending writes.
-    pub(super) fn reconnected<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        self.gap_told = None;
-        self.mending = None;
+    pub(super) fn reconnected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.gap_reported = None;
+        self.repairing = None;
         // `Durable` replies were lost while disconnected, and the primary may have nothing to resend (S14).
         if self.opened && base.is_writeback() {
             let (round, through) = (self.round, self.received);
@@ -74,7 +74,7 @@ impl Backup {
         }
     }
 
-    pub(super) fn on_message<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
+    pub(super) fn on_message<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
         // S4: a replica that failed to apply a write replies only `CannotApply` until it is removed.
         if base.failed {
             return base.send(cx, self.primary, Body::CannotApply);
@@ -88,25 +88,25 @@ impl Backup {
                 cx.emit(Effect::ListVersions { round, above: Some(base.committed) });
             }
             Body::SumsRequest { round, chunk, tree } if round == self.round => {
-                self.mending = Some(chunk);
+                self.repairing = Some(chunk);
                 if !self.opened && tree.is_some() {
                     self.compared.insert(chunk);
                 }
                 cx.emit(Effect::ReadSums { round, chunk, tree });
             }
             Body::Fix { round, chunk, image, operations }
-                if round == self.round && (!self.opened || self.mending == Some(chunk)) =>
+                if round == self.round && (!self.opened || self.repairing == Some(chunk)) =>
             {
                 self.compared.remove(&chunk);
-                if !base.planted.is(Bug::KeepUndoneOperations) {
+                if !base.injected.is(Bug::KeepUndoneOperations) {
                     base.operations.replace_chunk(chunk, &operations);
                 }
-                let operations = if base.planted.is(Bug::KeepUndoneOperations) {
-                    base.operations.of_chunk(chunk)
+                let operations = if base.injected.is(Bug::KeepUndoneOperations) {
+                    base.operations.entries_for(chunk)
                 } else {
                     operations
                 };
-                base.has_seen(image.version);
+                base.observe_version(image.version);
                 let ticket = base.ticket();
                 cx.emit(Effect::FixChunk { ticket, chunk, image, operations });
                 base.send_when_durable(cx, self.primary, Body::Fixed { round, chunk });
@@ -116,10 +116,10 @@ impl Backup {
                 if !self.opened {
                     self.opened = true;
                     self.compared.clear();
-                    base.is_in_line();
-                    self.mending = None;
+                    base.mark_caught_up();
+                    self.repairing = None;
                     self.received = last;
-                    self.gap_told = None;
+                    self.gap_reported = None;
                     base.last = base.last.max(last);
                     base.replace_operations(cx, operations);
                 }
@@ -140,23 +140,23 @@ impl Backup {
             Body::Unreserve { round, chunk } if round == self.round && self.opened => {
                 cx.emit(Effect::Unreserve { chunk });
             }
-            Body::ReserveBlocks { round, ask, blocks, spare } if round == self.round && self.opened => {
-                if base.ask_for_blocks(cx, ask, blocks, spare) {
-                    base.send(cx, self.primary, Body::BlocksReserved { round, ask, granted: true });
+            Body::ReserveBlocks { round, reservation, blocks, spare } if round == self.round && self.opened => {
+                if base.reserve_blocks(cx, reservation, blocks, spare) {
+                    base.send(cx, self.primary, Body::BlocksReserved { round, reservation, granted: true });
                 }
             }
             Body::KeepBlocks { round, wanted } if round == self.round && self.opened => base.keep_blocks(cx, &wanted),
             Body::Verify { round, scrub, chunk, tree } if round == self.round && self.opened => {
                 cx.emit(Effect::Verify { round: scrub, chunk, tree });
             }
-            Body::Blocks { round, chunk, of, extent, version: Some(version), data: Some(data) }
+            Body::Blocks { round, chunk, live_layer, extent, version: Some(version), data: Some(data) }
                 if round == self.round && self.opened =>
             {
                 let ticket = base.ticket();
-                cx.emit(Effect::Repair { ticket, chunk, of, version, extent, data });
+                cx.emit(Effect::Repair { ticket, chunk, live_layer, version, extent, data });
             }
-            Body::FetchBlocks { round, chunk, of, extent } if round == self.round && self.opened => {
-                cx.emit(Effect::ReadBlocks { round, chunk, of, extent });
+            Body::FetchBlocks { round, chunk, live_layer, extent } if round == self.round && self.opened => {
+                cx.emit(Effect::ReadBlocks { round, chunk, live_layer, extent });
             }
             // From another round, or meant for a primary or joiner.
             Body::Collect { .. }
@@ -190,14 +190,14 @@ impl Backup {
             | Body::Reserved { .. }
             | Body::FetchBlocks { .. }
             | Body::Blocks { .. }
-            | Body::HandBack
+            | Body::ReturnLeases
             | Body::Refused => {}
         }
     }
 
     fn on_write<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         previous: Sequence,
         write: OrderedWrite<D>,
@@ -209,16 +209,16 @@ impl Backup {
             return base.acknowledge(cx, self.primary, round, self.received);
         }
         // S4: a missing write is never skipped.
-        if previous != self.received && !base.planted.is(Bug::AcceptGap) {
-            if self.gap_told != Some(self.received) {
-                self.gap_told = Some(self.received);
+        if previous != self.received && !base.injected.is(Bug::AcceptGap) {
+            if self.gap_reported != Some(self.received) {
+                self.gap_reported = Some(self.received);
                 base.send(cx, self.primary, Body::Gap { round, after: self.received });
             }
             return;
         }
         self.received = sequence;
-        if self.mending == Some(write.chunk) {
-            self.mending = None;
+        if self.repairing == Some(write.chunk) {
+            self.repairing = None;
         }
         base.apply(cx, write);
         base.acknowledge(cx, self.primary, round, sequence);
@@ -226,7 +226,7 @@ impl Backup {
 
     pub(super) fn on_listed<D: Clone>(
         &self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
         entries: &[ChunkEntry],
@@ -243,7 +243,7 @@ impl Backup {
 
 /// Replies to `Collect` or `JoinStart` once everything listed is durable, because the primary relies on the list.
 pub(super) fn send_list<D: Clone>(
-    base: &mut Base<D>,
+    base: &mut ReplicaState<D>,
     cx: &mut Cx<'_, D>,
     primary: Member,
     round: Round,

@@ -10,7 +10,7 @@
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK};
 use pflex_proto::ids::{ChunkIndex, LayerId};
-use pflex_proto::tree::{Counts, Tree};
+use pflex_proto::tree::{LayerResolution, Tree};
 
 use super::layering::{LayerSums, Sums};
 
@@ -37,7 +37,7 @@ fn normalized(tree: &Tree, index: ChunkIndex, layers: &[LayerSums]) -> Vec<(Laye
     for sums in layers {
         let mut blocks = expand(sums, zero);
         // Without the layer in the tree it is unknown what its zeros hide, so all of them count.
-        if tree.counts(sums.layer) == Counts::As(sums.layer) {
+        if tree.resolve(sums.layer) == LayerResolution::Live(sums.layer) {
             let view = tree.view(sums.layer);
             let below: Vec<_> =
                 kept.iter().rev().map(|(layer, lower)| &lower[..view.blocks(*layer, index).into()]).collect();
@@ -92,8 +92,8 @@ mod tests {
 
     fn chain() -> (Tree, [LayerId; 3]) {
         let mut tree = Tree::new();
-        let middle = tree.grow(LayerId(0)).unwrap();
-        let head = tree.grow(middle).unwrap();
+        let middle = tree.add_layer(LayerId(0)).unwrap();
+        let head = tree.add_layer(middle).unwrap();
         (tree, [LayerId(0), middle, head])
     }
 
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn zeros_hide_only_what_their_layer_sees() {
         let mut clones = Tree::new();
-        let siblings = [LayerId(0), clones.grow(LayerId(0)).unwrap(), clones.grow(LayerId(0)).unwrap()];
+        let siblings = [LayerId(0), clones.add_layer(LayerId(0)).unwrap(), clones.add_layer(LayerId(0)).unwrap()];
         assert!(same(&clones, siblings, "01z", "-1-"), "the data is the other clone's");
         assert!(!same(&clones, siblings, "1zz", "1z-"), "the marker of the other clone hides nothing here");
 

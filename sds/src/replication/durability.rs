@@ -25,13 +25,13 @@ pub(super) enum Waiter {
 #[derive(Debug, Default)]
 pub(super) struct Durability {
     /// Ordered writes not known to be durable everywhere, in order. Bounded by local journal space: beyond it the
-    /// driver withholds `Event::Held`, so acknowledgements stop and the in-flight window fills up.
+    /// driver withholds `Event::Applied`, so acknowledgements stop and the in-flight window fills up.
     volatile: VecDeque<(Sequence, EffectTicket)>,
     waiting: BTreeMap<(Sequence, RequestId), Waiter>,
 }
 
 impl Durability {
-    pub(super) fn ordered(&mut self, sequence: Sequence, ticket: EffectTicket) {
+    pub(super) fn track(&mut self, sequence: Sequence, ticket: EffectTicket) {
         self.volatile.push_back((sequence, ticket));
     }
 
@@ -50,11 +50,11 @@ impl Durability {
 
     /// Queues a request until the watermark reaches `through`. Returns `false` if the queue is full.
     pub(super) fn wait(&mut self, through: Sequence, request: RequestId, waiter: Waiter) -> bool {
-        let room = self.waiting.len() < MAX_FLUSHES;
-        if room {
+        let has_capacity = self.waiting.len() < MAX_FLUSHES;
+        if has_capacity {
             self.waiting.insert((through, request), waiter);
         }
-        room
+        has_capacity
     }
 
     /// Removes and returns the next request that the watermark `through` satisfies.
@@ -67,7 +67,7 @@ impl Durability {
     }
 
     /// Clears all state and returns the waiting requests. Called when the epoch ends or the primary fails.
-    pub(super) fn end(&mut self) -> impl Iterator<Item = (RequestId, Waiter)> + use<> {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = (RequestId, Waiter)> + use<> {
         self.volatile.clear();
         std::mem::take(&mut self.waiting).into_iter().map(|((_, request), waiter)| (request, waiter))
     }

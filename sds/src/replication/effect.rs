@@ -11,8 +11,8 @@ use pflex_proto::tree::{Tree, View};
 
 use super::message::Message;
 use super::types::{
-    Ask, ChunkImage, EffectTicket, Extent, Living, OperationEntry, OperationSnapshot, OrderedWrite, Outcome, Proposal,
-    RequestId, Round, ScrubOutcome, Sums,
+    ChunkDelta, EffectTicket, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, Outcome, Proposal,
+    RequestId, ReservationId, Round, ScrubOutcome, Sums,
 };
 
 /// One output of [`super::Pg::handle`].
@@ -40,7 +40,7 @@ pub enum Effect<D> {
         /// The chunk; created when missing.
         chunk: ChunkId,
         /// The delta. A version of `None` deletes the chunk.
-        image: ChunkImage<D>,
+        image: ChunkDelta<D>,
         /// All operation records of this chunk.
         operations: Vec<OperationEntry>,
     },
@@ -59,7 +59,7 @@ pub enum Effect<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The blocks. The image's version is ignored.
-        image: ChunkImage<D>,
+        image: ChunkDelta<D>,
     },
     /// Set the version of a chunk that equals the primary's, and clear its unsynced mark.
     SetVersion {
@@ -135,8 +135,8 @@ pub enum Effect<D> {
         tree: Option<Arc<Tree>>,
     },
     /// Read the chunk's version and those blocks whose checksums differ from these, a mebibyte of them at most; answered by
-    /// `DifferenceRead`. A driver that limits resync memory delays these.
-    ReadDifference {
+    /// `DeltaRead`. A driver that limits resync memory delays these.
+    ReadDelta {
         /// The attempt.
         round: Round,
         /// The chunk.
@@ -162,7 +162,7 @@ pub enum Effect<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The layer to read.
-        of: Living,
+        live_layer: LiveLayer,
         /// A block-aligned range of the chunk.
         extent: Extent,
     },
@@ -174,7 +174,7 @@ pub enum Effect<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The layer to repair.
-        of: Living,
+        live_layer: LiveLayer,
         /// The chunk's version, both here and on the replica that supplied the data.
         version: Version,
         /// A block-aligned range of the chunk.
@@ -222,7 +222,7 @@ pub enum Effect<D> {
     /// Reserve block slots in layers above 0 (L14); answered by `BlocksReserved`.
     ReserveBlocks {
         /// The reservation id.
-        ask: Ask,
+        reservation: ReservationId,
         /// The number of blocks.
         blocks: u32,
         /// As in `Reserve`.

@@ -8,8 +8,8 @@ use pflex_proto::ids::{ChunkId, Epoch, Member, OperationId, Version, VolatilityI
 
 use super::message::Message;
 use super::types::{
-    Ask, ChunkEntry, ChunkImage, ClientKey, CoreConfig, EffectTicket, Extent, Head, LayerBlock, Living, RequestId,
-    Round, Sums, Trees, VerifiedChunk, WriteKind,
+    ChunkDelta, ChunkEntry, ClientKey, CoreConfig, EffectTicket, Extent, Head, LayerBlock, LiveLayer, RequestId,
+    ReservationId, Round, Sums, Trees, VerifiedChunk, WriteKind,
 };
 
 /// A write that was admitted: session, token and checksums are already verified, local space is reserved.
@@ -109,7 +109,7 @@ pub enum Event<D> {
     /// Every store effect up to this ticket is applied in memory: reads see it, and only losing the process or the
     /// device can undo it. Cumulative, and implied by `Durable`. Used only in writeback pools (S14), where the driver
     /// delays it to throttle clients that write faster than the disk.
-    Held {
+    Applied {
         /// The last applied ticket.
         through: EffectTicket,
     },
@@ -151,14 +151,14 @@ pub enum Event<D> {
         /// The chunk's block checksums.
         sums: Sums,
     },
-    /// The answer to `Effect::ReadDifference`.
-    DifferenceRead {
+    /// The answer to `Effect::ReadDelta`.
+    DeltaRead {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
         /// The version and the differing blocks; `None` if they are unreadable.
-        image: Option<ChunkImage<D>>,
+        image: Option<ChunkDelta<D>>,
     },
     /// The answer to `Effect::FindUnreadable`.
     UnreadableFound {
@@ -178,7 +178,7 @@ pub enum Event<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The layer that was read.
-        of: Living,
+        live_layer: LiveLayer,
         /// The blocks that were read.
         extent: Extent,
         /// The chunk version that the data belongs to.
@@ -212,7 +212,7 @@ pub enum Event<D> {
     /// The answer to `Effect::ReserveBlocks`.
     BlocksReserved {
         /// The reservation id.
-        ask: Ask,
+        reservation: ReservationId,
         /// Whether the space was reserved.
         granted: bool,
     },
@@ -233,8 +233,8 @@ pub enum Event<D> {
         epoch: Epoch,
     },
     /// The device deleted its stale replica of this PG, which is placed elsewhere. This replica is empty.
-    Emptied,
-    /// Lets the primary resync one more chunk, in response to [`super::Demand::wants`]. Ignored if there is no resync.
+    ReplicaDeleted,
+    /// Lets the primary resync one more chunk, in response to [`super::ResyncDemand::wants_permit`]. Ignored if there is no resync.
     SyncPermit,
     /// Time has passed; at least every `limits::TICK`.
     Tick {

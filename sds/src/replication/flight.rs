@@ -7,7 +7,7 @@ use std::collections::{HashMap, VecDeque};
 
 use pflex_proto::ids::{ChunkId, LayerId, Sequence};
 
-use super::layering::InPlace;
+use super::layering::StackWrites;
 use super::limits::MAX_IN_FLIGHT;
 use super::types::{EffectTicket, Extent, OrderedWrite, RequestId};
 
@@ -25,20 +25,20 @@ pub(super) struct InFlight<D> {
 
 /// The primary's window of in-flight writes.
 #[derive(Debug)]
-pub(super) struct Flight<D> {
+pub(super) struct WriteWindow<D> {
     window: VecDeque<InFlight<D>>,
-    per_chunk: HashMap<ChunkId, InPlace>,
+    per_chunk: HashMap<ChunkId, StackWrites>,
     /// Emptied waiter lists, so that a steady stream of writes allocates none.
     spare: Vec<Vec<RequestId>>,
 }
 
-impl<D> Default for Flight<D> {
+impl<D> Default for WriteWindow<D> {
     fn default() -> Self {
         Self { window: VecDeque::new(), per_chunk: HashMap::new(), spare: Vec::new() }
     }
 }
 
-impl<D> Flight<D> {
+impl<D> WriteWindow<D> {
     pub(super) fn len(&self) -> usize {
         self.window.len()
     }
@@ -52,7 +52,7 @@ impl<D> Flight<D> {
             self.window.back().is_none_or(|last| last.write.version.sequence.next() == write.version.sequence),
             "S4: the order has no gaps"
         );
-        self.per_chunk.entry(write.chunk).or_insert_with(|| InPlace::new(write.layer)).add(&write);
+        self.per_chunk.entry(write.chunk).or_insert_with(|| StackWrites::new(write.layer)).add(&write);
         let mut waiting = self.spare.pop().unwrap_or_default();
         waiting.push(request);
         self.window.push_back(InFlight { write, ticket, waiting, fua });
@@ -92,11 +92,11 @@ impl<D> Flight<D> {
     }
 
     /// Returns whether `chunk` has an uncommitted write.
-    pub(super) fn has(&self, chunk: ChunkId) -> bool {
+    pub(super) fn has_write_to(&self, chunk: ChunkId) -> bool {
         self.per_chunk.contains_key(&chunk)
     }
 
-    pub(super) fn in_place(&self, chunk: ChunkId) -> Option<InPlace> {
+    pub(super) fn stack_writes(&self, chunk: ChunkId) -> Option<StackWrites> {
         self.per_chunk.get(&chunk).copied()
     }
 

@@ -9,17 +9,17 @@ use super::types::EffectTicket;
 
 /// Messages waiting for a store ticket. Cleared at each new epoch and round, whose messages supersede them.
 #[derive(Debug)]
-pub(super) struct Gate<D> {
+pub(super) struct SendGate<D> {
     waiting: VecDeque<(EffectTicket, Member, Body<D>)>,
 }
 
-impl<D> Default for Gate<D> {
+impl<D> Default for SendGate<D> {
     fn default() -> Self {
         Self { waiting: VecDeque::new() }
     }
 }
 
-impl<D> Gate<D> {
+impl<D> SendGate<D> {
     /// Queues a message behind `ticket`, which must not be lower than that of the previous call.
     pub(super) fn push(&mut self, ticket: EffectTicket, to: Member, body: Body<D>) {
         debug_assert!(self.waiting.back().is_none_or(|(last, ..)| *last <= ticket));

@@ -20,15 +20,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 
 use super::backoff::Backoff;
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
-use super::holds::{Holds, Reason};
-use super::joiner::above;
-use super::limits::{JOINER_SILENT, SYNC_PARALLEL};
+use super::holds::{ChunkLocks, LockReason};
+use super::joiner::list_lower_bound;
+use super::limits::{JOINER_TIMEOUT, SYNC_PARALLEL};
 use super::message::Body;
 use super::planted::Bug;
-use super::stream::Stream;
-use super::types::{ChunkEntry, ChunkImage, EffectTicket, JoinTrouble, Round, Time};
+use super::stream::WriteStream;
+use super::types::{ChunkDelta, ChunkEntry, EffectTicket, ResyncStall, Round, Time};
 
 /// Whether a write must be forwarded to the joiner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,11 +41,11 @@ pub(super) enum Forward {
 
 /// A chunk being copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Copying {
-    turn: Turn,
+struct ChunkCopy {
+    waiting_for: WaitingFor,
     /// The chunk stack is being pre-copied. With layers it may hold 64 MiB or more, so it is copied while writes
     /// continue, and locked only to copy what they changed.
-    ahead: bool,
+    precopy: bool,
     /// More blocks differ than the last part contained.
     more: bool,
     /// Parts sent.
@@ -53,23 +53,23 @@ struct Copying {
 }
 
 /// Maximum parts to pre-copy. If clients write faster than the copy, the rest is copied under the lock.
-const MOST_AHEAD: u32 = 1024;
+const MAX_PRECOPY_PARTS: u32 = 1024;
 
 /// Which side must act next on a chunk. A slow local store must not count as a joiner timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Turn {
+enum WaitingFor {
     Joiner,
     OwnStore,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum ResyncStage {
     /// The joiner's list is coming in.
     Listing,
     /// The primary is listing its own chunks; `dirty` has those written since.
     OwnList { dirty: HashSet<ChunkId> },
     /// Chunks are copied.
-    Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, Copying>, given_up: BTreeMap<ChunkId, JoinTrouble> },
+    Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, ChunkCopy>, deferred: BTreeMap<ChunkId, ResyncStall> },
     /// All chunks are copied, and their writes must become durable locally: an operation whose write could still fail
     /// here must not enter the joiner's table (S7).
     Settling { through: EffectTicket },
@@ -81,21 +81,21 @@ enum Stage {
 
 /// A resync's demand for `Event::SyncPermit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Demand {
+pub struct ResyncDemand {
     /// Chunks being copied.
     pub syncing: usize,
     /// Another chunk could start if there were a permit.
-    pub wants: bool,
+    pub wants_permit: bool,
 }
 
 /// The resync of one joiner.
 #[derive(Debug)]
-pub(super) struct Join {
-    pub(super) stream: Stream,
-    stage: Stage,
-    theirs: HashMap<ChunkId, Option<Version>>,
+pub(super) struct Resync {
+    pub(super) stream: WriteStream,
+    stage: ResyncStage,
+    joiner_versions: HashMap<ChunkId, Option<Version>>,
     /// Since when a reply other than a write acknowledgement has been outstanding.
-    owes_since: Option<Time>,
+    awaiting_since: Option<Time>,
     own_round: Round,
     /// When to retry the deferred chunks.
     retry_at: Option<Time>,
@@ -105,42 +105,47 @@ pub(super) struct Join {
     /// Unreadable chunks for which a repair has been attempted.
     repaired: BTreeSet<ChunkId>,
     /// Pre-copied chunk stacks, of which only recent writes remain to be copied.
-    ahead: BTreeSet<ChunkId>,
+    precopied: BTreeSet<ChunkId>,
     /// The number of chunks that may be started.
     permits: usize,
 }
 
-impl Join {
-    pub(super) fn start<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) -> Self {
+impl Resync {
+    pub(super) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) -> Self {
         let round = base.next_round();
         base.send(cx, member, Body::JoinStart { round });
-        let owes_since = Some(cx.now);
-        let stream = Stream::new(member, round, Sequence(0));
+        let awaiting_since = Some(cx.now);
+        let stream = WriteStream::new(member, round, Sequence(0));
         Self {
             stream,
-            stage: Stage::Listing,
-            theirs: HashMap::new(),
-            owes_since,
+            stage: ResyncStage::Listing,
+            joiner_versions: HashMap::new(),
+            awaiting_since,
             own_round: Round(0),
             retry_at: None,
             backoff: Backoff::default(),
             too_large: BTreeSet::new(),
             repaired: BTreeSet::new(),
-            ahead: BTreeSet::new(),
+            precopied: BTreeSet::new(),
             permits: 0,
         }
     }
 
-    pub(super) fn demand(&self) -> Demand {
-        let Stage::Syncing { needs, syncing, .. } = &self.stage else { return Demand::default() };
-        let wants = self.permits == 0 && syncing.len() < SYNC_PARALLEL && !needs.is_empty();
-        Demand { syncing: syncing.len(), wants }
+    pub(super) fn demand(&self) -> ResyncDemand {
+        let ResyncStage::Syncing { needs, syncing, .. } = &self.stage else { return ResyncDemand::default() };
+        let wants_permit = self.permits == 0 && syncing.len() < SYNC_PARALLEL && !needs.is_empty();
+        ResyncDemand { syncing: syncing.len(), wants_permit }
     }
 
     /// Allows one more chunk to be copied.
-    pub(super) fn permit<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, holds: &mut Holds<D>) {
+    pub(super) fn permit<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+    ) {
         self.permits = (self.permits + 1).min(SYNC_PARALLEL);
-        self.sync_next(base, cx, holds);
+        self.sync_next(base, cx, locks);
     }
 
     pub(super) fn member(&self) -> Member {
@@ -148,112 +153,122 @@ impl Join {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        matches!(self.stage, Stage::Ready)
+        matches!(self.stage, ResyncStage::Ready)
     }
 
     /// Returns whether the joiner has timed out.
-    pub(super) fn is_silent(&self, now: Time) -> bool {
-        let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_SILENT);
-        late(self.owes_since) || late(self.stream.owes_since())
+    pub(super) fn has_timed_out(&self, now: Time) -> bool {
+        let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_TIMEOUT);
+        late(self.awaiting_since) || late(self.stream.awaiting_since())
     }
 
     /// Returns the number of chunks left to copy; `None` while still listing.
     pub(super) fn remaining(&self) -> Option<usize> {
         match &self.stage {
-            Stage::Listing | Stage::OwnList { .. } => None,
-            Stage::Syncing { needs, syncing, given_up } => Some(needs.len() + syncing.len() + given_up.len()),
-            Stage::Settling { .. } | Stage::Ending | Stage::Ready => Some(0),
+            ResyncStage::Listing | ResyncStage::OwnList { .. } => None,
+            ResyncStage::Syncing { needs, syncing, deferred } => Some(needs.len() + syncing.len() + deferred.len()),
+            ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => Some(0),
         }
     }
 
     /// Returns why the resync is stalled.
-    pub(super) fn trouble(&self) -> Option<JoinTrouble> {
+    pub(super) fn stall_reason(&self) -> Option<ResyncStall> {
         match &self.stage {
-            Stage::Syncing { given_up, .. } => given_up.values().next().copied(),
-            Stage::Listing | Stage::OwnList { .. } | Stage::Settling { .. } | Stage::Ending | Stage::Ready => None,
+            ResyncStage::Syncing { deferred, .. } => deferred.values().next().copied(),
+            ResyncStage::Listing
+            | ResyncStage::OwnList { .. }
+            | ResyncStage::Settling { .. }
+            | ResyncStage::Ending
+            | ResyncStage::Ready => None,
         }
     }
 
     /// Decides whether to forward a write that is about to be ordered. Writes to a chunk that is being copied wait in
-    /// `Holds` and do not get here, except during pre-copy.
-    pub(super) fn forward<D>(&mut self, base: &Base<D>, chunk: ChunkId) -> Forward {
+    /// `ChunkLocks` and do not get here, except during pre-copy.
+    pub(super) fn forward<D>(&mut self, base: &ReplicaState<D>, chunk: ChunkId) -> Forward {
         match &mut self.stage {
-            Stage::Listing => Forward::No,
-            Stage::OwnList { dirty } => {
-                if !base.planted.is(Bug::ForgetDirtyDuringList) {
+            ResyncStage::Listing => Forward::No,
+            ResyncStage::OwnList { dirty } => {
+                if !base.injected.is(Bug::ForgetDirtyDuringList) {
                     dirty.insert(chunk);
                 }
                 Forward::No
             }
-            Stage::Syncing { needs, given_up, .. } if needs.contains(&chunk) || given_up.contains_key(&chunk) => {
+            ResyncStage::Syncing { needs, deferred, .. } if needs.contains(&chunk) || deferred.contains_key(&chunk) => {
                 Forward::No
             }
-            Stage::Syncing { syncing, .. } if syncing.get(&chunk).is_some_and(|copying| copying.ahead) => Forward::No,
-            Stage::Syncing { .. } | Stage::Settling { .. } | Stage::Ending | Stage::Ready => Forward::Yes,
+            ResyncStage::Syncing { syncing, .. } if syncing.get(&chunk).is_some_and(|copying| copying.precopy) => {
+                Forward::No
+            }
+            ResyncStage::Syncing { .. } | ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => {
+                Forward::Yes
+            }
         }
     }
 
     /// Handles a message from the joiner. Returns a chunk to unlock, if any.
     pub(super) fn on_message<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        holds: &mut Holds<D>,
+        locks: &mut ChunkLocks<D>,
         body: &Body<D>,
     ) -> Option<ChunkId> {
         let round = self.stream.round;
         match (body, &mut self.stage) {
-            (Body::VersionList { round: of, entries, more, watermark, highest: _ }, Stage::Listing) if *of == round => {
-                self.owes_since = Some(cx.now);
-                self.theirs.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
+            (Body::VersionList { round: of, entries, more, watermark, highest: _ }, ResyncStage::Listing)
+                if *of == round =>
+            {
+                self.awaiting_since = Some(cx.now);
+                self.joiner_versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
                 if !more {
-                    self.owes_since = None;
+                    self.awaiting_since = None;
                     self.own_round = base.next_round();
-                    self.stage = Stage::OwnList { dirty: HashSet::new() };
-                    cx.emit(Effect::ListVersions { round: self.own_round, above: above(*watermark) });
+                    self.stage = ResyncStage::OwnList { dirty: HashSet::new() };
+                    cx.emit(Effect::ListVersions { round: self.own_round, above: list_lower_bound(*watermark) });
                 }
             }
-            (Body::Sums { round: of, chunk, sums }, Stage::Syncing { syncing, .. })
+            (Body::Sums { round: of, chunk, sums }, ResyncStage::Syncing { syncing, .. })
                 if *of == round && syncing.contains_key(chunk) =>
             {
-                syncing.entry(*chunk).and_modify(|copying| copying.turn = Turn::OwnStore);
-                self.owes_since = owes(syncing).then_some(cx.now);
-                cx.emit(Effect::ReadDifference { round, chunk: *chunk, theirs: sums.clone() });
+                syncing.entry(*chunk).and_modify(|copying| copying.waiting_for = WaitingFor::OwnStore);
+                self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
+                cx.emit(Effect::ReadDelta { round, chunk: *chunk, theirs: sums.clone() });
             }
-            (Body::ChunkSynced { round: of, chunk }, Stage::Syncing { needs, syncing, .. })
+            (Body::ChunkSynced { round: of, chunk }, ResyncStage::Syncing { needs, syncing, .. })
                 if *of == round && syncing.contains_key(chunk) =>
             {
-                let Copying { ahead, more, parts, .. } = syncing[chunk];
-                if more && !(ahead && parts >= MOST_AHEAD) {
-                    self.owes_since = Some(cx.now);
+                let ChunkCopy { precopy, more, parts, .. } = syncing[chunk];
+                if more && !(precopy && parts >= MAX_PRECOPY_PARTS) {
+                    self.awaiting_since = Some(cx.now);
                     self.compare_again(base, cx, round, *chunk);
                     return None;
                 }
                 syncing.remove(chunk);
-                if ahead {
+                if precopy {
                     needs.insert(*chunk);
-                    self.ahead.insert(*chunk);
+                    self.precopied.insert(*chunk);
                     // The locked pass reuses the pre-copy's permit.
                     self.permits += 1;
                 }
                 self.repaired.remove(chunk);
-                self.owes_since = owes(syncing).then_some(cx.now);
-                self.sync_next(base, cx, holds);
-                return (!ahead).then_some(*chunk);
+                self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
+                self.sync_next(base, cx, locks);
+                return (!precopy).then_some(*chunk);
             }
-            (Body::ChunkRefused { round: of, chunk }, Stage::Syncing { needs, given_up, .. }) if *of == round => {
-                let trouble = JoinTrouble::NoSpace { device: self.stream.member.device };
+            (Body::ChunkRefused { round: of, chunk }, ResyncStage::Syncing { needs, deferred, .. }) if *of == round => {
+                let stall = ResyncStall::NoSpace { device: self.stream.member.device };
                 // The joiner is full, so also defer the chunks that it rejected before.
                 for other in self.too_large.intersection(&needs.clone()) {
                     needs.remove(other);
-                    given_up.insert(*other, trouble);
+                    deferred.insert(*other, stall);
                 }
                 self.too_large.insert(*chunk);
-                return self.give_up(base, cx, holds, *chunk, trouble).then_some(*chunk);
+                return self.defer_chunk(base, cx, locks, *chunk, stall).then_some(*chunk);
             }
-            (Body::JoinReady { round: of }, Stage::Ending) if *of == round => {
-                self.owes_since = None;
-                self.stage = Stage::Ready;
+            (Body::JoinReady { round: of }, ResyncStage::Ending) if *of == round => {
+                self.awaiting_since = None;
+                self.stage = ResyncStage::Ready;
             }
             (Body::WriteAck { round: of, through }, _) if *of == round => {
                 self.stream.acknowledge(cx.now, *through);
@@ -268,18 +283,18 @@ impl Join {
 
     pub(super) fn on_listed<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        holds: &mut Holds<D>,
+        locks: &mut ChunkLocks<D>,
         round: Round,
         entries: &[ChunkEntry],
     ) {
-        let Stage::OwnList { dirty } = &mut self.stage else { return };
+        let ResyncStage::OwnList { dirty } = &mut self.stage else { return };
         if round != self.own_round {
             return;
         }
         let mut needs: BTreeSet<ChunkId> = dirty.drain().collect();
-        let mut theirs = std::mem::take(&mut self.theirs);
+        let mut theirs = std::mem::take(&mut self.joiner_versions);
         for entry in entries {
             // An unsynced chunk never matches, not even another unsynced one.
             let equal = theirs.remove(&entry.chunk).flatten().is_some_and(|version| Some(version) == entry.version);
@@ -289,148 +304,166 @@ impl Join {
         }
         // Chunks that only the joiner has must be deleted there.
         needs.extend(theirs.into_keys());
-        self.stage = Stage::Syncing { needs, syncing: HashMap::new(), given_up: BTreeMap::new() };
-        self.sync_next(base, cx, holds);
+        self.stage = ResyncStage::Syncing { needs, syncing: HashMap::new(), deferred: BTreeMap::new() };
+        self.sync_next(base, cx, locks);
     }
 
     /// Starts copying as many chunks as the limits allow, and begins to finish the resync when none is left. Locked
     /// chunks are skipped; `Primary` calls again when their lock is released.
-    pub(super) fn sync_next<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, holds: &mut Holds<D>) {
-        let Stage::Syncing { needs, syncing, given_up } = &mut self.stage else { return };
+    pub(super) fn sync_next<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+    ) {
+        let ResyncStage::Syncing { needs, syncing, deferred } = &mut self.stage else { return };
         let (member, round) = (self.stream.member, self.stream.round);
         while self.permits > 0
             && syncing.len() < SYNC_PARALLEL
-            && let Some(chunk) = needs.iter().copied().find(|chunk| !holds.is_held(*chunk))
+            && let Some(chunk) = needs.iter().copied().find(|chunk| !locks.is_locked(*chunk))
         {
             self.permits -= 1;
             needs.remove(&chunk);
             let tree = base.tree_of(chunk);
-            let ahead = !self.ahead.remove(&chunk) && tree.is_some();
-            syncing.insert(chunk, Copying { turn: Turn::Joiner, ahead, more: false, parts: 0 });
-            if !ahead {
-                holds.hold(chunk, Reason::Syncing);
+            let precopy = !self.precopied.remove(&chunk) && tree.is_some();
+            syncing.insert(chunk, ChunkCopy { waiting_for: WaitingFor::Joiner, precopy, more: false, parts: 0 });
+            if !precopy {
+                locks.lock(chunk, LockReason::Syncing);
             }
-            self.owes_since.get_or_insert(cx.now);
+            self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, member, Body::SumsRequest { round, chunk, tree });
         }
-        if needs.is_empty() && syncing.is_empty() && given_up.is_empty() {
-            self.owes_since = None;
-            self.stage = Stage::Settling { through: base.issued };
+        if needs.is_empty() && syncing.is_empty() && deferred.is_empty() {
+            self.awaiting_since = None;
+            self.stage = ResyncStage::Settling { through: base.issued };
             self.on_durable(base, cx);
         }
     }
 
     /// Defers a chunk that cannot be copied. Returns `true` if the caller must unlock it.
-    fn give_up<D: Clone>(
+    fn defer_chunk<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        holds: &mut Holds<D>,
+        locks: &mut ChunkLocks<D>,
         chunk: ChunkId,
-        trouble: JoinTrouble,
+        stall: ResyncStall,
     ) -> bool {
-        let Stage::Syncing { syncing, given_up, .. } = &mut self.stage else { return false };
-        let Some(Copying { ahead, .. }) = syncing.remove(&chunk) else { return false };
-        given_up.insert(chunk, trouble);
+        let ResyncStage::Syncing { syncing, deferred, .. } = &mut self.stage else { return false };
+        let Some(ChunkCopy { precopy, .. }) = syncing.remove(&chunk) else { return false };
+        deferred.insert(chunk, stall);
         self.repaired.remove(&chunk);
-        self.owes_since = owes(syncing).then_some(cx.now);
+        self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
         if self.retry_at.is_none() {
-            self.retry_at = Some(cx.now.plus(self.backoff.failed(base.jitter)));
+            self.retry_at = Some(cx.now.plus(self.backoff.next_delay(base.jitter)));
         }
-        self.sync_next(base, cx, holds);
-        !ahead
+        self.sync_next(base, cx, locks);
+        !precopy
     }
 
     /// Defers a chunk that the primary cannot read. Returns `true` if the caller must unlock it.
-    pub(super) fn unreadable<D: Clone>(
+    pub(super) fn defer_unreadable<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        holds: &mut Holds<D>,
+        locks: &mut ChunkLocks<D>,
         round: Round,
         chunk: ChunkId,
     ) -> bool {
-        round == self.stream.round && self.give_up(base, cx, holds, chunk, JoinTrouble::Unreadable { chunk })
+        round == self.stream.round && self.defer_chunk(base, cx, locks, chunk, ResyncStall::Unreadable { chunk })
     }
 
     /// Returns whether to repair an unreadable chunk before deferring it: once per copy attempt.
     pub(super) fn may_repair(&mut self, round: Round, chunk: ChunkId) -> bool {
-        let Stage::Syncing { syncing, .. } = &self.stage else { return false };
+        let ResyncStage::Syncing { syncing, .. } = &self.stage else { return false };
         round == self.stream.round && syncing.contains_key(&chunk) && self.repaired.insert(chunk)
     }
 
     /// Requests a chunk's checksums again, for its next part or after a local repair.
-    pub(super) fn compare_again<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, round: Round, chunk: ChunkId) {
-        let Stage::Syncing { syncing, .. } = &mut self.stage else { return };
+    pub(super) fn compare_again<D: Clone>(
+        &mut self,
+        base: &ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        chunk: ChunkId,
+    ) {
+        let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
         if round == self.stream.round
             && let Some(copying) = syncing.get_mut(&chunk)
         {
-            copying.turn = Turn::Joiner;
-            self.owes_since.get_or_insert(cx.now);
+            copying.waiting_for = WaitingFor::Joiner;
+            self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, self.stream.member, Body::SumsRequest { round, chunk, tree: base.tree_of(chunk) });
         }
     }
 
     /// Retries the deferred chunks when their backoff has elapsed.
-    pub(super) fn on_tick<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, holds: &mut Holds<D>) {
-        let Stage::Syncing { needs, given_up, .. } = &mut self.stage else { return };
+    pub(super) fn on_tick<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+    ) {
+        let ResyncStage::Syncing { needs, deferred, .. } = &mut self.stage else { return };
         if self.retry_at.is_some_and(|at| cx.now >= at) {
             self.retry_at = None;
-            needs.extend(std::mem::take(given_up).into_keys());
-            self.sync_next(base, cx, holds);
+            needs.extend(std::mem::take(deferred).into_keys());
+            self.sync_next(base, cx, locks);
         }
     }
 
     /// Sends `JoinEnd` once the copied writes are durable locally. Every write since the last copied chunk was
     /// forwarded, so the joiner's chunks and operation table are complete.
-    pub(super) fn on_durable<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
-        if let Stage::Settling { through } = self.stage
+    pub(super) fn on_durable<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let ResyncStage::Settling { through } = self.stage
             && through <= base.durable
         {
-            self.stage = Stage::Ending;
-            self.owes_since = Some(cx.now);
+            self.stage = ResyncStage::Ending;
+            self.awaiting_since = Some(cx.now);
             let (last, watermark, operations) = (base.last, base.committed, base.operations.snapshot());
             let round = self.stream.round;
             base.send(cx, self.stream.member, Body::JoinEnd { round, last, watermark, operations });
         }
     }
 
-    pub(super) fn on_difference<D: Clone>(
+    pub(super) fn on_delta<D: Clone>(
         &mut self,
-        base: &Base<D>,
+        base: &ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
         chunk: ChunkId,
-        mut image: ChunkImage<D>,
+        mut image: ChunkDelta<D>,
     ) {
-        let Stage::Syncing { syncing, .. } = &mut self.stage else { return };
+        let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
         if round == self.stream.round
             && let Some(copying) = syncing.get_mut(&chunk)
         {
-            (copying.turn, copying.more, copying.parts) = (Turn::Joiner, image.more, copying.parts + 1);
+            (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, image.more, copying.parts + 1);
             // The joiner keeps the chunk unsynced until the final pass under the lock (S10).
-            image.more |= copying.ahead;
-            self.owes_since.get_or_insert(cx.now);
+            image.more |= copying.precopy;
+            self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, image });
         }
     }
 
     /// Returns the chunks that this resync has locked.
-    pub(super) fn held(&self) -> Vec<ChunkId> {
+    pub(super) fn locked_chunks(&self) -> Vec<ChunkId> {
         match &self.stage {
-            Stage::Syncing { syncing, .. } => {
-                let held = syncing.iter().filter(|(_, copying)| !copying.ahead);
+            ResyncStage::Syncing { syncing, .. } => {
+                let held = syncing.iter().filter(|(_, copying)| !copying.precopy);
                 let mut held: Vec<_> = held.map(|(chunk, _)| *chunk).collect();
                 held.sort_unstable();
                 held
             }
-            Stage::Listing | Stage::OwnList { .. } | Stage::Settling { .. } | Stage::Ending | Stage::Ready => {
-                Vec::new()
-            }
+            ResyncStage::Listing
+            | ResyncStage::OwnList { .. }
+            | ResyncStage::Settling { .. }
+            | ResyncStage::Ending
+            | ResyncStage::Ready => Vec::new(),
         }
     }
 }
 
-fn owes(syncing: &HashMap<ChunkId, Copying>) -> bool {
-    syncing.values().any(|copying| copying.turn == Turn::Joiner)
+fn awaits_joiner(syncing: &HashMap<ChunkId, ChunkCopy>) -> bool {
+    syncing.values().any(|copying| copying.waiting_for == WaitingFor::Joiner)
 }

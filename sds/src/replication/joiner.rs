@@ -6,19 +6,19 @@
 //! A returning replica and the primary list only the chunks above the returning replica's watermark (S25). In-sync
 //! replicas were identical up to the watermark when it was set; all later writes, and any writes that only this replica
 //! has, are above it. The watermark therefore stays fixed during the resync and advances only at its end. A replica
-//! with no watermark, or one from another volatility id (`Base::lineage`), lists everything.
+//! with no watermark, or one from another volatility id (`ReplicaState::mark_volatility`), lists everything.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
 
 use super::backup::send_list;
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
 use super::message::Body;
-use super::pg::accept_changes;
+use super::pg::clear_failure;
 use super::planted::Bug;
-use super::types::{Ask, ChunkEntry, ChunkImage, EffectTicket, Fill, OrderedWrite, Round};
+use super::types::{ChunkDelta, ChunkEntry, EffectTicket, OrderedWrite, ReservationId, Round, RunContent};
 
 /// The state of a joiner in one epoch.
 #[derive(Debug)]
@@ -28,9 +28,9 @@ pub(super) struct Joiner<D> {
     /// The sequence received last on this attempt's stream; zero before the first.
     received: Sequence,
     /// Chunks waiting for a local space reservation.
-    unreserved: BTreeMap<ChunkId, ChunkImage<D>>,
+    unreserved: BTreeMap<ChunkId, ChunkDelta<D>>,
     /// The reservations for their blocks in layers above 0 (L14).
-    rooms: BTreeMap<ChunkId, Ask>,
+    block_reservations: BTreeMap<ChunkId, ReservationId>,
     reserved: bool,
     /// Chunk stacks whose checksums were sent to the primary, until their last delta is applied.
     compared: BTreeSet<ChunkId>,
@@ -41,9 +41,9 @@ pub(super) struct Joiner<D> {
 #[derive(Debug)]
 enum Step<D> {
     /// Marked; the blocks come next.
-    Marked(ChunkId, ChunkImage<D>),
+    Marked(ChunkId, ChunkDelta<D>),
     /// Blocks written; the version comes last.
-    Written(ChunkId, ChunkImage<D>),
+    Written(ChunkId, ChunkDelta<D>),
 }
 
 impl<D: Clone> Joiner<D> {
@@ -53,7 +53,7 @@ impl<D: Clone> Joiner<D> {
             round: Round(0),
             received: Sequence(0),
             unreserved: BTreeMap::new(),
-            rooms: BTreeMap::new(),
+            block_reservations: BTreeMap::new(),
             reserved: false,
             compared: BTreeSet::new(),
             steps: VecDeque::new(),
@@ -69,8 +69,8 @@ impl<D: Clone> Joiner<D> {
     }
 
     /// Returns whether a delta for this chunk stack may be in flight, in which case its layers must not be merged.
-    pub(super) fn is_compared(&self, place: ChunkId) -> bool {
-        self.compared.contains(&place)
+    pub(super) fn is_being_compared(&self, stack: ChunkId) -> bool {
+        self.compared.contains(&stack)
     }
 
     /// Returns whether this role made space reservations, which must be released when it ends.
@@ -78,7 +78,7 @@ impl<D: Clone> Joiner<D> {
         self.reserved
     }
 
-    pub(super) fn on_message(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
+    pub(super) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
         let Some(primary) = self.primary else { return };
         match body {
             Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
@@ -92,7 +92,7 @@ impl<D: Clone> Joiner<D> {
             }
             Body::SyncChunk { round, chunk, image } if round == self.round => self.on_chunk(base, cx, chunk, image),
             Body::Write { round, previous, committed, write } if round == self.round => {
-                if base.planted.is(Bug::MarkWhileFilled) {
+                if base.injected.is(Bug::MarkDuringResync) {
                     base.committed = base.committed.max(committed);
                 }
                 self.on_write(base, cx, primary, previous, write);
@@ -101,7 +101,7 @@ impl<D: Clone> Joiner<D> {
                 base.last = base.last.max(last);
                 // Assign instead of raising: a watermark from an earlier membership is meaningless in this one.
                 base.committed = watermark;
-                base.is_in_line();
+                base.mark_caught_up();
                 base.replace_operations(cx, operations);
                 base.send_when_durable(cx, primary, Body::JoinReady { round });
             }
@@ -137,33 +137,39 @@ impl<D: Clone> Joiner<D> {
             | Body::Reserved { .. }
             | Body::FetchBlocks { .. }
             | Body::Blocks { .. }
-            | Body::HandBack
+            | Body::ReturnLeases
             | Body::Refused => {}
         }
     }
 
-    fn start(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, round: Round) {
+    fn start(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round) {
         self.round = round;
         self.received = Sequence(0);
         self.steps.clear();
         self.compared.clear();
         self.unreserved.clear();
-        self.rooms.clear();
-        base.end_promises(cx);
+        self.block_reservations.clear();
+        base.release_all_blocks(cx);
         if std::mem::take(&mut self.reserved) {
             cx.emit(Effect::ReleaseReservations);
         }
         base.clear_gates();
         if base.failed {
-            accept_changes(base, cx);
+            clear_failure(base, cx);
         }
-        if base.lineage != base.volatility() && !base.planted.is(Bug::MarkOfOtherLineage) {
+        if base.mark_volatility != base.volatility() && !base.injected.is(Bug::MarkOfOtherLineage) {
             base.committed = Sequence(0);
         }
-        cx.emit(Effect::ListVersions { round, above: above(base.committed) });
+        cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed) });
     }
 
-    pub(super) fn on_listed(&self, base: &mut Base<D>, cx: &mut Cx<'_, D>, round: Round, entries: &[ChunkEntry]) {
+    pub(super) fn on_listed(
+        &self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        entries: &[ChunkEntry],
+    ) {
         if let (Some(primary), true) = (self.primary, round == self.round) {
             send_list(base, cx, primary, round, entries);
         }
@@ -171,7 +177,7 @@ impl<D: Clone> Joiner<D> {
 
     fn on_write(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         primary: Member,
         previous: Sequence,
@@ -179,7 +185,7 @@ impl<D: Clone> Joiner<D> {
     ) {
         let round = self.round;
         // S4. Nothing is resent to a joiner: after a gap the primary starts another attempt.
-        if previous != self.received && !base.planted.is(Bug::AcceptGap) {
+        if previous != self.received && !base.injected.is(Bug::AcceptGap) {
             return base.send(cx, primary, Body::Gap { round, after: self.received });
         }
         let through = write.version.sequence;
@@ -188,61 +194,77 @@ impl<D: Clone> Joiner<D> {
         base.acknowledge(cx, primary, round, through);
     }
 
-    fn on_chunk(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkImage<D>) {
-        base.has_seen(image.version);
+    fn on_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        base.observe_version(image.version);
         if image.runs.is_empty() || (image.version.is_none() && !image.more) {
             // No partial state is possible: the blocks are already equal, or the whole chunk is deleted.
             return self.end_part(base, cx, chunk, &image);
         }
         // Reserve first, so that a full joiner rejects the chunk unchanged and can still take others.
-        if image.runs.iter().any(|run| run.layer == LayerId(0) && run.fill.data().is_some()) {
+        if image.runs.iter().any(|run| run.layer == LayerId(0) && run.content.data().is_some()) {
             self.reserved = true;
             self.unreserved.insert(chunk, image);
             return cx.emit(Effect::Reserve { chunk, spare: true });
         }
-        self.find_room(base, cx, chunk, image);
+        self.reserve_blocks(base, cx, chunk, image);
     }
 
     /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (L14).
-    fn find_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkImage<D>) {
-        let above = image.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.fill, Fill::Data(_)));
+    fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        let above =
+            image.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.content, RunContent::Data(_)));
         let blocks = above.map(|run| u32::from(run.blocks)).sum();
         if blocks == 0 {
             return self.begin_chunk(base, cx, chunk, image);
         }
-        let ask = Ask(base.next_round().0);
+        let reservation = ReservationId(base.next_round().0);
         self.unreserved.insert(chunk, image);
-        self.rooms.insert(chunk, ask);
-        base.ask_for_blocks(cx, ask, blocks, true);
+        self.block_reservations.insert(chunk, reservation);
+        base.reserve_blocks(cx, reservation, blocks, true);
     }
 
-    pub(super) fn on_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, ask: Ask, granted: bool) {
-        let Some(chunk) = self.rooms.iter().find(|(_, of)| **of == ask).map(|(chunk, _)| *chunk) else { return };
+    pub(super) fn on_blocks_reserved(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        reservation: ReservationId,
+        granted: bool,
+    ) {
+        let Some(chunk) = self.block_reservations.iter().find(|(_, of)| **of == reservation).map(|(chunk, _)| *chunk)
+        else {
+            return;
+        };
         let Some(image) = self.unreserved.remove(&chunk) else { return };
         if granted {
             return self.begin_chunk(base, cx, chunk, image);
         }
-        self.rooms.remove(&chunk);
+        self.block_reservations.remove(&chunk);
         self.refuse_chunk(base, cx, chunk);
     }
 
-    fn refuse_chunk(&self, base: &Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+    fn refuse_chunk(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
         if let Some(primary) = self.primary {
             base.send(cx, primary, Body::ChunkRefused { round: self.round, chunk });
         }
     }
 
-    pub(super) fn on_reserved(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, granted: bool) {
+    pub(super) fn on_reserved(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        chunk: ChunkId,
+        granted: bool,
+    ) {
         let Some(image) = self.unreserved.remove(&chunk) else { return };
         if granted {
-            self.find_room(base, cx, chunk, image);
+            self.reserve_blocks(base, cx, chunk, image);
         } else {
             self.refuse_chunk(base, cx, chunk);
         }
     }
 
-    fn begin_chunk(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkImage<D>) {
-        if base.planted.is(Bug::SkipUnsyncedMark) {
+    fn begin_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        if base.injected.is(Bug::SkipUnsyncedMark) {
             return self.write_blocks(base, cx, chunk, image);
         }
         let ticket = base.ticket();
@@ -250,18 +272,20 @@ impl<D: Clone> Joiner<D> {
         self.steps.push_back((ticket, Step::Marked(chunk, image)));
     }
 
-    fn write_blocks(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkImage<D>) {
-        if let Some(blocks) = self.rooms.remove(&chunk).and_then(|ask| base.promises.take(ask)) {
+    fn write_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        if let Some(blocks) =
+            self.block_reservations.remove(&chunk).and_then(|reservation| base.reserved_blocks.consume(reservation))
+        {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
         }
         let ticket = base.ticket();
-        let rest = ChunkImage { version: image.version, tree: None, runs: Vec::new(), more: image.more };
+        let rest = ChunkDelta { version: image.version, tree: None, runs: Vec::new(), more: image.more };
         cx.emit(Effect::WriteBlocks { ticket, chunk, image });
         self.steps.push_back((ticket, Step::Written(chunk, rest)));
     }
 
     /// Advances every chunk whose current step has become durable.
-    pub(super) fn on_durable(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn on_durable(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         while self.steps.front().is_some_and(|(ticket, _)| *ticket <= base.durable) {
             let Some((_, step)) = self.steps.pop_front() else { return };
             match step {
@@ -272,7 +296,7 @@ impl<D: Clone> Joiner<D> {
     }
 
     /// Acknowledges a part. The last part sets the version; until then the chunk stays unsynced (S10).
-    fn end_part(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: &ChunkImage<D>) {
+    fn end_part(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: &ChunkDelta<D>) {
         if !image.more {
             self.compared.remove(&chunk);
             let ticket = base.ticket();
@@ -285,11 +309,11 @@ impl<D: Clone> Joiner<D> {
 }
 
 /// Returns the lower bound for listing chunks; `None`, which lists all, if there is no watermark.
-pub(super) fn above(watermark: Sequence) -> Option<Sequence> {
+pub(super) fn list_lower_bound(watermark: Sequence) -> Option<Sequence> {
     (watermark > Sequence(0)).then_some(watermark)
 }
 
 /// Returns the reply that a failed joiner sends to every request.
-pub(super) fn cannot_apply<D>(base: &Base<D>) -> Body<D> {
+pub(super) fn cannot_apply<D>(base: &ReplicaState<D>) -> Body<D> {
     if base.no_space { Body::NoSpace } else { Body::CannotApply }
 }

@@ -12,12 +12,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::geometry::BLOCKS_PER_CHUNK;
 use pflex_proto::ids::{ChunkId, LayerId, VtreeId};
-use pflex_proto::tree::{Counts, Tree, View};
+use pflex_proto::tree::{LayerResolution, Tree, View};
 
-use super::base::Base;
-use super::flight::Flight;
+use super::base::ReplicaState;
+use super::flight::WriteWindow;
 use super::planted::Bug;
-use super::rooms::Ask;
+use super::rooms::ReservationId;
 use super::types::{Extent, OrderedWrite, WriteKind};
 
 /// The volume trees that have layers above 0, from the current cluster map.
@@ -32,45 +32,45 @@ pub struct Head {
     /// The visible layers; `None` if there is only layer 0.
     pub view: Option<Arc<View>>,
     /// The block reservation that all replicas hold for this write (L14).
-    pub(super) room: Option<Ask>,
+    pub(super) reservation: Option<ReservationId>,
 }
 
 impl Head {
     /// Creates the head of a volume whose tree has layers.
-    pub const fn of(layer: LayerId, view: Arc<View>) -> Self {
-        Self { layer, view: Some(view), room: None }
+    pub const fn layered(layer: LayerId, view: Arc<View>) -> Self {
+        Self { layer, view: Some(view), reservation: None }
     }
 
     /// Returns whether the layer is above 0, where blocks use individually reserved slots in shared units.
-    pub(super) const fn is_above(&self) -> bool {
+    pub(super) const fn is_upper_layer(&self) -> bool {
         self.layer.0 != 0
     }
 }
 
 /// The content of a run of blocks in one layer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Fill<D> {
+pub enum RunContent<D> {
     /// These bytes.
     Data(D),
     /// Zero markers, which hide the data of lower layers.
     Zeros,
     /// The blocks are absent from this layer, so lower layers show through.
-    NotHere,
+    Absent,
 }
 
-impl<D> Fill<D> {
+impl<D> RunContent<D> {
     /// Returns the bytes of a `Data` fill.
     pub const fn data(&self) -> Option<&D> {
         match self {
             Self::Data(data) => Some(data),
-            Self::Zeros | Self::NotHere => None,
+            Self::Zeros | Self::Absent => None,
         }
     }
 }
 
 /// A live layer of a chunk stack. The default is layer 0 of a stack without other layers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Living {
+pub struct LiveLayer {
     /// The layer id.
     pub layer: LayerId,
     /// The tree in which the layer is live; `None` if there is only layer 0.
@@ -88,7 +88,7 @@ pub struct LayerBlock {
 
 impl LayerBlock {
     /// Returns block `block` of layer 0.
-    pub const fn of_base(block: u16) -> Self {
+    pub const fn in_base_layer(block: u16) -> Self {
         Self { layer: LayerId(0), block }
     }
 }
@@ -123,7 +123,7 @@ impl Default for Sums {
 
 /// Summary of the in-flight writes to one chunk stack.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct InPlace {
+pub(super) struct StackWrites {
     pub(super) writes: u32,
     /// The layer that all the writes target; `None` if they target several.
     layer: Option<LayerId>,
@@ -131,7 +131,7 @@ pub(super) struct InPlace {
     blocks: u32,
 }
 
-impl InPlace {
+impl StackWrites {
     pub(super) const fn new(layer: LayerId) -> Self {
         Self { writes: 0, layer: Some(layer), blocks: 0 }
     }
@@ -148,40 +148,41 @@ impl InPlace {
     }
 }
 
-impl<D> Flight<D> {
-    /// Returns whether ordering this write could make in-sync replicas differ by more than `most` blocks (1 MiB) of the
+impl<D> WriteWindow<D> {
+    /// Returns whether ordering this write could make in-sync replicas differ by more than `limit` blocks (1 MiB) of the
     /// chunk stack (L9). Writes to a single layer never can.
-    pub(super) fn bars(&self, place: ChunkId, layer: LayerId, extent: Extent, most: u32) -> bool {
-        self.in_place(place).is_some_and(|there| there.layer != Some(layer) && there.blocks + blocks(extent) > most)
+    pub(super) fn would_diverge(&self, stack: ChunkId, layer: LayerId, extent: Extent, limit: u32) -> bool {
+        self.stack_writes(stack)
+            .is_some_and(|there| there.layer != Some(layer) && there.blocks + blocks(extent) > limit)
     }
 }
 
 /// Maximum blocks by which replicas of a chunk stack may differ: what fits one message and one journal record (L9).
-pub(super) const MOST_APART: u32 = BLOCKS_PER_CHUNK;
+pub(super) const MAX_DIVERGENCE: u32 = BLOCKS_PER_CHUNK;
 
 /// Returns the number of blocks that `extent` touches.
 pub(super) const fn blocks(extent: Extent) -> u32 {
     extent.whole_blocks().length / pflex_proto::geometry::BLOCK_SIZE
 }
 
-impl<D: Clone> Base<D> {
+impl<D: Clone> ReplicaState<D> {
     /// Returns the tree for comparing this chunk stack, or `None` if it has only layer 0.
-    pub(super) fn tree_of(&self, place: ChunkId) -> Option<Arc<Tree>> {
-        self.trees.get(&place.vtree).cloned()
+    pub(super) fn tree_of(&self, stack: ChunkId) -> Option<Arc<Tree>> {
+        self.trees.get(&stack.vtree).cloned()
     }
 
     /// Returns the view for a zeroing write, so that zero markers are stored only over data. Returns `None` for data
     /// writes, for layer 0, and if the layer is not live in the local tree; markers are then always stored.
-    pub(super) fn view_of_zeros(&self, write: &OrderedWrite<D>) -> Option<Arc<View>> {
+    pub(super) fn view_for_zeroing(&self, write: &OrderedWrite<D>) -> Option<Arc<View>> {
         if write.layer == LayerId(0) || matches!(write.kind, WriteKind::Data(_)) {
             return None;
         }
         let tree = self.trees.get(&write.chunk.vtree)?;
-        (tree.counts(write.layer) == Counts::As(write.layer)).then(|| Arc::new(tree.view(write.layer)))
+        (tree.resolve(write.layer) == LayerResolution::Live(write.layer)).then(|| Arc::new(tree.view(write.layer)))
     }
 
     /// Returns the L9 limit, unless the simulator has disabled it.
-    pub(super) fn most_apart(&self) -> u32 {
-        if self.planted.is(Bug::NeverBar) { u32::MAX } else { self.apart }
+    pub(super) fn divergence_limit(&self) -> u32 {
+        if self.injected.is(Bug::NoDivergenceLimit) { u32::MAX } else { self.max_divergence }
     }
 }

@@ -19,7 +19,7 @@ pub struct LeaseRequest {
     /// The granter, with its incarnation.
     pub to: Member,
     /// The requester's clock at the time of the request. Opaque to the granter, which echoes it.
-    pub asked_at: Time,
+    pub requested_at: Time,
 }
 
 /// Grants leases for the listed PGs.
@@ -30,7 +30,7 @@ pub struct LeaseGrant {
     /// The holder, with its incarnation.
     pub to: Member,
     /// From the request.
-    pub asked_at: Time,
+    pub requested_at: Time,
     /// The granter's epoch for each shared PG.
     pub epochs: Vec<(PgId, Epoch)>,
 }
@@ -41,14 +41,14 @@ pub struct Leases {
     own: Member,
     /// A restarted granter forgot what it granted, so it waits as if it had granted everything just before.
     opened_at: Time,
-    held: HashMap<Member, Held>,
+    held: HashMap<Member, HeldLease>,
     granted: HashMap<Member, Time>,
     /// The newest incarnation of each device that is proven dead.
     dead: HashMap<DeviceId, Incarnation>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct HeldLease {
     until: Time,
     epochs: HashMap<PgId, Epoch>,
 }
@@ -61,7 +61,7 @@ impl Leases {
 
     /// Returns the request to send to a peer every `LEASE_RENEWAL`, and immediately on `Effect::RenewLeases`.
     pub fn request(&self, now: Time, peer: Member) -> LeaseRequest {
-        LeaseRequest { from: self.own, to: peer, asked_at: now }
+        LeaseRequest { from: self.own, to: peer, requested_at: now }
     }
 
     /// Grants a request. `epochs` lists the PGs shared with the requester, each with its current `Pg::epoch`. Returns
@@ -77,21 +77,21 @@ impl Leases {
         }
         self.granted.retain(|_, until| *until > now);
         self.granted.insert(request.from, now.plus(LEASE_GRANTED));
-        Some(LeaseGrant { from: self.own, to: request.from, asked_at: request.asked_at, epochs })
+        Some(LeaseGrant { from: self.own, to: request.from, requested_at: request.requested_at, epochs })
     }
 
     /// Records a received grant. An older grant that arrives late is ignored.
-    pub fn granted(&mut self, now: Time, grant: LeaseGrant) {
-        // `asked_at` ahead of the clock can only be a forged or misrouted grant.
-        if grant.to != self.own || grant.asked_at > now {
+    pub fn on_grant(&mut self, now: Time, grant: LeaseGrant) {
+        // `requested_at` ahead of the clock can only be a forged or misrouted grant.
+        if grant.to != self.own || grant.requested_at > now {
             return;
         }
-        let until = grant.asked_at.plus(LEASE);
+        let until = grant.requested_at.plus(LEASE);
         if self.held.get(&grant.from).is_some_and(|held| held.until >= until) {
             return;
         }
         self.held.retain(|_, held| held.until > now);
-        self.held.insert(grant.from, Held { until, epochs: grant.epochs.into_iter().collect() });
+        self.held.insert(grant.from, HeldLease { until, epochs: grant.epochs.into_iter().collect() });
     }
 
     /// Returns whether this device holds an unexpired lease from `granter` for `pg` in `epoch`.
@@ -102,7 +102,7 @@ impl Leases {
     /// Records that this and all earlier incarnations of a device are dead, so their leases are unused (S8). The driver
     /// calls this when a newer incarnation has registered, or when the peer closed its connections, refuses new ones,
     /// and the MDM has seen the same. Returns `true` if this was not yet known.
-    pub fn ended(&mut self, device: DeviceId, incarnation: Incarnation) -> bool {
+    pub fn mark_dead(&mut self, device: DeviceId, incarnation: Incarnation) -> bool {
         let known = self.dead.entry(device).or_default();
         let news = *known < incarnation;
         *known = incarnation.max(*known);
@@ -115,12 +115,12 @@ impl Leases {
     }
 
     /// Returns when all leases granted by earlier incarnations of this device have expired.
-    pub(super) fn earlier_life_lapses(&self) -> Time {
+    pub(super) fn prior_incarnation_expiry(&self) -> Time {
         self.opened_at.plus(LEASE_GRANTED)
     }
 
     /// Returns when the last lease granted to `holder` expires, or time zero if there is none.
-    pub(super) fn lapses(&self, holder: Member) -> Time {
+    pub(super) fn expiry(&self, holder: Member) -> Time {
         self.granted.get(&holder).copied().unwrap_or_default()
     }
 }
@@ -142,44 +142,44 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_counts_from_asking_and_lapses_before_the_granter_stops_waiting() {
+    fn a_lease_counts_from_the_request_and_expires_before_the_granter_stops_waiting() {
         let (a, b) = (member(1, 1), member(2, 1));
         let (mut holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
         let request = holder.request(at(10_000), b);
         let grant = granter.grant(at(10_500), &request, vec![(PG, Epoch(5))]).expect("addressed to it");
-        holder.granted(at(11_000), grant);
+        holder.on_grant(at(11_000), grant);
         assert!(holder.holds(at(12_999), b, PG, Epoch(5)));
         assert!(!holder.holds(at(13_000), b, PG, Epoch(5)));
-        assert_eq!(granter.lapses(a), at(13_800));
+        assert_eq!(granter.expiry(a), at(13_800));
     }
 
     #[test]
-    fn a_grant_of_another_epoch_or_life_is_worth_nothing() {
+    fn a_grant_for_another_epoch_or_incarnation_is_invalid() {
         let (a, b) = (member(1, 1), member(2, 1));
         let (mut holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
         let grant = granter.grant(at(1), &holder.request(at(0), b), vec![(PG, Epoch(6))]).expect("addressed to it");
-        holder.granted(at(2), grant.clone());
+        holder.on_grant(at(2), grant.clone());
         assert!(!holder.holds(at(3), b, PG, Epoch(5)), "the granter knows a newer epoch");
         assert!(!holder.holds(at(3), member(2, 2), PG, Epoch(6)), "granted by an earlier life");
         assert!(granter.grant(at(4), &holder.request(at(4), member(2, 2)), vec![]).is_none());
         let mut reborn = Leases::new(member(1, 2), at(3));
-        reborn.granted(at(4), grant);
+        reborn.on_grant(at(4), grant);
         assert!(!reborn.holds(at(4), b, PG, Epoch(6)), "granted to an earlier life");
     }
 
     #[test]
-    fn a_life_that_asks_again_after_a_proof_of_its_death_is_waited_for() {
+    fn an_incarnation_that_requests_a_lease_after_being_proven_dead_is_waited_for() {
         let (a, b) = (member(1, 3), member(2, 1));
         let (holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
-        assert!(granter.ended(a.device, a.incarnation) && !granter.ended(a.device, a.incarnation));
+        assert!(granter.mark_dead(a.device, a.incarnation) && !granter.mark_dead(a.device, a.incarnation));
         assert!(granter.is_dead(a) && granter.is_dead(member(1, 2)) && !granter.is_dead(member(1, 4)));
         granter.grant(at(10), &holder.request(at(10), b), vec![(PG, Epoch(5))]).expect("addressed to it");
         assert!(!granter.is_dead(a) && granter.is_dead(member(1, 2)));
     }
 
     #[test]
-    fn a_reopened_granter_waits_out_what_it_forgot() {
+    fn a_restarted_granter_waits_for_its_earlier_leases_to_expire() {
         let granter = Leases::new(member(2, 2), at(100));
-        assert_eq!(granter.earlier_life_lapses(), at(100).plus(Duration::from_millis(3300)));
+        assert_eq!(granter.prior_incarnation_expiry(), at(100).plus(Duration::from_millis(3300)));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub const MAX_IN_FLIGHT: usize = 256;
 
 /// Maximum writes per PG that wait for a chunk lock or a reservation. Their data stays in memory.
-pub const MAX_HELD: usize = 256;
+pub const MAX_QUEUED: usize = 256;
 
 /// Maximum reads in flight per PG.
 pub const MAX_READS: usize = 1024;
@@ -39,32 +39,32 @@ pub const SYNC_PARALLEL: usize = 4;
 pub const TICK: Duration = Duration::from_millis(50);
 
 /// Reply timeout after which the primary proposes to remove a secondary (S23). Writes stall until then.
-pub const BACKUP_SILENT: Duration = Duration::from_secs(1);
+pub const SECONDARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reply timeout for secondaries when the primary has just restarted. Longer than the MDM's heartbeat timeout
 /// (`liveness.silence_ms`, 3 s), so it fires only for a secondary that this primary alone cannot reach.
-pub const RETURNS_SILENT: Duration = Duration::from_secs(4);
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a secondary has to reconnect before the primary proposes to remove it.
 pub const RECONNECT_GRACE: Duration = Duration::from_millis(300);
 
 /// Reply timeout after which a resync is aborted, without an epoch change (S10).
-pub const JOINER_SILENT: Duration = Duration::from_secs(1);
+pub const JOINER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial delay before retrying an aborted resync, or a chunk that could not be copied.
-pub const JOIN_RETRY: Duration = Duration::from_secs(1);
+pub const RESYNC_RETRY: Duration = Duration::from_secs(1);
 
 /// Maximum resync backoff for persistent errors (no space, an unreadable block).
-pub const JOIN_RETRY_MOST: Duration = Duration::from_secs(60);
+pub const MAX_RESYNC_RETRY: Duration = Duration::from_secs(60);
 
 /// Initial delay before repeating a rejected proposal; gives the map that explains the rejection time to arrive.
 pub const PROPOSAL_RETRY: Duration = TICK;
 
 /// Maximum proposal backoff. The delay doubles with each rejection, because each costs a Raft log entry.
-pub const PROPOSAL_RETRY_MOST: Duration = Duration::from_secs(5);
+pub const MAX_PROPOSAL_RETRY: Duration = Duration::from_secs(5);
 
 /// Timeout for scrubbing one chunk. Each replica reads 1 MiB, queued behind its other disk I/O.
-pub const SCRUB_PATIENCE: Duration = Duration::from_secs(30);
+pub const SCRUB_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Lease duration for the holder, counted from when it sent the request.
 pub const LEASE: Duration = Duration::from_secs(3);

@@ -9,8 +9,8 @@ use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
 use pflex_proto::tree::Tree;
 
 use super::types::{
-    Ask, ChunkEntry, ChunkImage, Extent, Living, OperationEntry, OperationSnapshot, OrderedWrite, Round, Sums,
-    VerifiedChunk,
+    ChunkDelta, ChunkEntry, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, ReservationId, Round,
+    Sums, VerifiedChunk,
 };
 
 /// A message with its addresses.
@@ -120,7 +120,7 @@ pub enum Body<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The delta.
-        image: ChunkImage<D>,
+        image: ChunkDelta<D>,
         /// All operation records of the chunk at the primary.
         operations: Vec<OperationEntry>,
     },
@@ -153,7 +153,7 @@ pub enum Body<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The delta.
-        image: ChunkImage<D>,
+        image: ChunkDelta<D>,
     },
     /// Reply to `SyncChunk`: the delta is durable.
     ChunkSynced {
@@ -214,7 +214,7 @@ pub enum Body<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The layer to read.
-        of: Living,
+        live_layer: LiveLayer,
         /// A block-aligned range of the chunk.
         extent: Extent,
     },
@@ -225,7 +225,7 @@ pub enum Body<D> {
         /// The chunk.
         chunk: ChunkId,
         /// As in `FetchBlocks`.
-        of: Living,
+        live_layer: LiveLayer,
         /// As in `FetchBlocks`.
         extent: Extent,
         /// The chunk version that the data belongs to.
@@ -267,7 +267,7 @@ pub enum Body<D> {
         /// The round in which the receiver was reconciled.
         round: Round,
         /// The reservation id.
-        ask: Ask,
+        reservation: ReservationId,
         /// The number of blocks.
         blocks: u32,
         /// See [`ClientWrite::spare`](super::ClientWrite::spare).
@@ -278,7 +278,7 @@ pub enum Body<D> {
         /// As in `ReserveBlocks`.
         round: Round,
         /// As in `ReserveBlocks`.
-        ask: Ask,
+        reservation: ReservationId,
         /// Whether the space was reserved.
         granted: bool,
     },
@@ -287,8 +287,8 @@ pub enum Body<D> {
         /// The round in which the receiver was reconciled.
         round: Round,
         /// The reservations of writes that are waiting or in flight.
-        wanted: Vec<Ask>,
+        wanted: Vec<ReservationId>,
     },
     /// From a former primary to the current one: the sender has stepped down and returns its leases (S6).
-    HandBack,
+    ReturnLeases,
 }

@@ -51,7 +51,7 @@ mod sim;
 
 pub use effect::Effect;
 pub use event::{ClientFlush, ClientRead, ClientWrite, Event};
-pub use join::Demand;
+pub use join::ResyncDemand;
 pub use lease::{LeaseGrant, LeaseRequest, Leases};
 pub use message::{Body, Message};
 pub use pg::{Pg, PgStatus, RoleName};

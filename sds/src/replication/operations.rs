@@ -33,20 +33,20 @@ struct ClientOperations {
 
 /// The table that deduplicates resent writes.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Operations {
+pub(super) struct OperationTable {
     clients: HashMap<ClientKey, ClientOperations>,
     /// The number of records across all clients.
     executed: usize,
 }
 
-impl Operations {
+impl OperationTable {
     pub(super) fn lookup(&self, client: ClientKey, operation: OperationId) -> Lookup {
         if client.sdc == ClientKey::MOVE {
             return Lookup::New;
         }
         let Some(known) = self.clients.get(&client) else {
-            let room = self.clients.len() < MAX_CLIENTS_PER_PG && self.executed < MAX_OPERATIONS_PER_PG;
-            return if room { Lookup::New } else { Lookup::TableFull };
+            let has_capacity = self.clients.len() < MAX_CLIENTS_PER_PG && self.executed < MAX_OPERATIONS_PER_PG;
+            return if has_capacity { Lookup::New } else { Lookup::TableFull };
         };
         match known.executed.get(&operation) {
             Some(&(version, _)) => Lookup::Executed(version),
@@ -75,7 +75,7 @@ impl Operations {
     }
 
     /// Returns the records of operations that wrote `chunk`. Scans the whole table, so keep it off the I/O path.
-    pub(super) fn of_chunk(&self, chunk: ChunkId) -> Vec<OperationEntry> {
+    pub(super) fn entries_for(&self, chunk: ChunkId) -> Vec<OperationEntry> {
         self.entries().filter(|entry| entry.chunk == chunk).collect()
     }
 
@@ -155,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_could_not_be_sent_any_more_takes_nothing_new() {
-        let mut table = Operations::default();
+    fn a_table_at_the_message_size_limit_rejects_new_operations() {
+        let mut table = OperationTable::default();
         let per_client = MAX_OPERATIONS_PER_CLIENT as u64;
         let volumes = (MAX_OPERATIONS_PER_PG / MAX_OPERATIONS_PER_CLIENT) as u64;
         for volume in 0..volumes {
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn there_is_a_bound_on_clients_too() {
-        let mut table = Operations::default();
+        let mut table = OperationTable::default();
         let low_waters = (0..MAX_CLIENTS_PER_PG as u64).map(|volume| (client(volume), OperationId(1))).collect();
         table.replace(&OperationSnapshot { entries: Vec::new(), low_waters });
         assert_eq!(table.lookup(client(u64::MAX), OperationId(1)), Lookup::TableFull);

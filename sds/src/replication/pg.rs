@@ -6,26 +6,26 @@ use std::sync::Arc;
 
 use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
 
-use super::backup::Backup;
-use super::base::{Base, Cx};
+use super::backup::Secondary;
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
 use super::event::Event;
-use super::flight::Flight;
-use super::gate::Gate;
-use super::join::{Demand, Join};
+use super::flight::WriteWindow;
+use super::gate::SendGate;
+use super::join::{Resync, ResyncDemand};
 use super::joiner::{Joiner, cannot_apply};
-use super::layering::MOST_APART;
+use super::layering::MAX_DIVERGENCE;
 use super::lease::Leases;
 use super::message::{Body, Message};
-use super::operations::Operations;
-use super::planted::{Bug, Planted};
+use super::operations::OperationTable;
+use super::planted::{Bug, InjectedBug};
 use super::primary::{Phase, Primary};
-use super::rooms::Promises;
+use super::rooms::ReservedBlocks;
 use super::types::{
-    ChunkEntry, ClientKey, CoreConfig, EffectTicket, JoinTrouble, OperationSnapshot, Recovered, Refusal, RequestId,
+    ChunkEntry, ClientKey, CoreConfig, EffectTicket, OperationSnapshot, PgRejection, Recovered, RequestId, ResyncStall,
     Round, ScrubOutcome, Time,
 };
-use super::waits::Waits;
+use super::waits::LeaseWaits;
 
 /// The state machine of one PG replica.
 ///
@@ -37,9 +37,9 @@ use super::waits::Waits;
 /// primaries the device granted leases to.
 #[derive(Debug)]
 pub struct Pg<D> {
-    pub(super) base: Base<D>,
+    pub(super) base: ReplicaState<D>,
     pub(super) role: Role<D>,
-    /// The latest `Collect`, `JoinStart` or `HandBack` from a future epoch; handled when its configuration arrives.
+    /// The latest `Collect`, `JoinStart` or `ReturnLeases` from a future epoch; handled when its configuration arrives.
     pub(super) early: Option<Message<D>>,
 }
 
@@ -51,9 +51,9 @@ pub(super) enum Role<D> {
     /// In sync; orders writes.
     Primary(Box<Primary<D>>),
     /// In sync; a secondary that applies the primary's writes.
-    Backup(Backup),
+    Secondary(Secondary),
     /// In sync, but the PG has no primary.
-    Orphan,
+    NoPrimary,
     /// Out of sync; waits for or receives a resync.
     Joiner(Joiner<D>),
 }
@@ -74,7 +74,7 @@ pub struct PgStatus {
     /// The joiner being resynced, and the number of chunks left once that is known.
     pub joining: Option<(Member, Option<usize>)>,
     /// Why a resync is stalled.
-    pub trouble: Option<JoinTrouble>,
+    pub stall: Option<ResyncStall>,
     /// This replica could not apply a write.
     pub failed: bool,
 }
@@ -92,12 +92,12 @@ pub enum RoleName {
     /// Primary that is serving clients.
     Serving,
     /// Secondary.
-    Backup {
+    Secondary {
         /// Whether it has been reconciled in this epoch and accepts writes.
         opened: bool,
     },
     /// In sync without a primary.
-    Orphan,
+    NoPrimary,
     /// Not in sync.
     Joiner,
 }
@@ -105,13 +105,19 @@ pub enum RoleName {
 impl<D: Clone> Pg<D> {
     /// Creates the replica for a newly opened device. `leases` are that device's leases.
     pub fn new(id: PgId, own: Member, recovered: Recovered, leases: &Leases) -> Self {
-        Self::with_planted(id, own, recovered, leases, Planted::default())
+        Self::with_injected_bug(id, own, recovered, leases, InjectedBug::default())
     }
 
-    pub(super) fn with_planted(id: PgId, own: Member, recovered: Recovered, leases: &Leases, planted: Planted) -> Self {
-        let mut operations = Operations::default();
+    pub(super) fn with_injected_bug(
+        id: PgId,
+        own: Member,
+        recovered: Recovered,
+        leases: &Leases,
+        injected: InjectedBug,
+    ) -> Self {
+        let mut operations = OperationTable::default();
         operations.replace(&recovered.operations);
-        let base = Base {
+        let base = ReplicaState {
             id,
             own,
             config: None,
@@ -120,28 +126,28 @@ impl<D: Clone> Pg<D> {
             last: recovered.highest.max(recovered.watermark),
             committed: recovered.watermark,
             floor: recovered.highest.max(recovered.watermark),
-            lineage: recovered.lineage,
+            mark_volatility: recovered.mark_volatility,
             issued: EffectTicket(0),
-            held: EffectTicket(0),
+            applied: EffectTicket(0),
             durable: EffectTicket(0),
-            gate: Gate::default(),
-            held_gate: Gate::default(),
-            waits: Waits::new(if planted.is(Bug::AcceptOldIncarnation) {
+            durable_gate: SendGate::default(),
+            applied_gate: SendGate::default(),
+            lease_waits: LeaseWaits::new(if injected.is(Bug::AcceptOldIncarnation) {
                 Time(0)
             } else {
-                leases.earlier_life_lapses()
+                leases.prior_incarnation_expiry()
             }),
             failed: false,
             no_space: false,
-            in_line: false,
+            caught_up: false,
             behind: false,
             jitter: 0,
             // Rounds rise over all lives of the device, so no delayed message of an earlier one fits.
             last_round: Round(own.incarnation.0 << 32),
             trees: Arc::default(),
-            promises: Promises::default(),
-            apart: MOST_APART,
-            planted,
+            reserved_blocks: ReservedBlocks::default(),
+            max_divergence: MAX_DIVERGENCE,
+            injected,
         };
         Self { base, role: Role::Outside, early: None }
     }
@@ -156,7 +162,7 @@ impl<D: Clone> Pg<D> {
         self.base.config.as_ref()
     }
 
-    /// Returns whether the pool is writeback (S14), in which case the driver must send `Event::Held`.
+    /// Returns whether the pool is writeback (S14), in which case the driver must send `Event::Applied`.
     pub fn is_writeback(&self) -> bool {
         self.base.is_writeback()
     }
@@ -172,7 +178,7 @@ impl<D: Clone> Pg<D> {
             Role::Primary(primary) if self.is_serving() => {
                 primary.holds_leases(&self.base, &Cx { now, leases, out: &mut Vec::new() })
             }
-            Role::Primary(_) | Role::Backup(_) | Role::Joiner(_) | Role::Outside | Role::Orphan => false,
+            Role::Primary(_) | Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => false,
         }
     }
 
@@ -183,7 +189,7 @@ impl<D: Clone> Pg<D> {
         let settled = |version: Version| version.sequence <= self.base.committed;
         let settled = found.is_none_or(|entry| entry.version.is_some_and(settled));
         let (settled, leaseless) =
-            (settled || self.base.planted.is(Bug::ZerosInFlight), self.base.planted.is(Bug::ZerosWithoutLease));
+            (settled || self.base.injected.is(Bug::ZerosInFlight), self.base.injected.is(Bug::ZerosWithoutLease));
         settled && (self.may_read(now, leases) || (leaseless && self.is_serving()))
     }
 
@@ -191,44 +197,44 @@ impl<D: Clone> Pg<D> {
     pub fn status(&self) -> PgStatus {
         let (role, in_flight, joining) = match &self.role {
             Role::Outside => (RoleName::Outside, 0, None),
-            Role::Orphan => (RoleName::Orphan, 0, None),
+            Role::NoPrimary => (RoleName::NoPrimary, 0, None),
             Role::Joiner(_) => (RoleName::Joiner, 0, None),
-            Role::Backup(backup) => (RoleName::Backup { opened: backup.is_opened() }, 0, None),
+            Role::Secondary(secondary) => (RoleName::Secondary { opened: secondary.is_opened() }, 0, None),
             Role::Primary(primary) => {
                 let role = match &primary.phase {
                     Phase::Opening(reconcile) => RoleName::Opening { remaining: reconcile.remaining() },
                     Phase::Serving => RoleName::Serving,
                 };
-                let joining = primary.join.as_ref().map(|join: &Join| (join.member(), join.remaining()));
+                let joining = primary.resync.as_ref().map(|join: &Resync| (join.member(), join.remaining()));
                 (role, primary.in_flight(), joining)
             }
         };
-        let trouble = match &self.role {
+        let stall = match &self.role {
             Role::Primary(primary) => {
-                primary.join.as_ref().and_then(Join::trouble).or_else(|| primary.membership.trouble())
+                primary.resync.as_ref().and_then(Resync::stall_reason).or_else(|| primary.membership.stall_reason())
             }
-            Role::Backup(_) | Role::Joiner(_) | Role::Outside | Role::Orphan => None,
+            Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => None,
         };
-        let Base { last, committed, .. } = self.base;
+        let ReplicaState { last, committed, .. } = self.base;
         let failed = self.base.failed && !self.base.behind;
-        PgStatus { role, epoch: self.base.epoch(), last, committed, in_flight, joining, trouble, failed }
+        PgStatus { role, epoch: self.base.epoch(), last, committed, in_flight, joining, stall, failed }
     }
 
     /// Returns whether the layers of this chunk stack may be merged (L11). They may not between sending checksums to
     /// the primary and receiving its delta: the delta may name only the upper of two blocks that a merge would combine.
-    pub fn may_merge(&self, place: ChunkId) -> bool {
+    pub fn may_merge(&self, stack: ChunkId) -> bool {
         match &self.role {
-            Role::Backup(backup) => !backup.is_compared(place),
-            Role::Joiner(joiner) => !joiner.is_compared(place),
-            Role::Primary(_) | Role::Outside | Role::Orphan => true,
+            Role::Secondary(secondary) => !secondary.is_being_compared(stack),
+            Role::Joiner(joiner) => !joiner.is_being_compared(stack),
+            Role::Primary(_) | Role::Outside | Role::NoPrimary => true,
         }
     }
 
     /// Returns the resync's demand for `Event::SyncPermit`. Any event may change it.
-    pub fn demand(&self) -> Demand {
+    pub fn resync_demand(&self) -> ResyncDemand {
         match &self.role {
-            Role::Primary(primary) => primary.join.as_ref().map(Join::demand).unwrap_or_default(),
-            Role::Backup(_) | Role::Joiner(_) | Role::Outside | Role::Orphan => Demand::default(),
+            Role::Primary(primary) => primary.resync.as_ref().map(Resync::demand).unwrap_or_default(),
+            Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => ResyncDemand::default(),
         }
     }
 
@@ -269,9 +275,9 @@ impl<D: Clone> Pg<D> {
             (Event::ReadDone { request, data }, Role::Primary(primary)) => {
                 primary.on_read_done(base, cx, request, data);
             }
-            (Event::Held { through }, role) => {
-                base.held = base.held.max(through);
-                base.open_gate(cx);
+            (Event::Applied { through }, role) => {
+                base.applied = base.applied.max(through);
+                base.send_ready(cx);
                 if let Role::Primary(primary) = role {
                     primary.advance(base, cx);
                 }
@@ -280,33 +286,37 @@ impl<D: Clone> Pg<D> {
             (Event::StoreFailed { no_space, .. }, _) => self.on_store_failed(cx, no_space),
             (Event::Listed { round, entries }, role) => match role {
                 Role::Primary(primary) => primary.on_listed(base, cx, round, &entries),
-                Role::Backup(backup) => backup.on_listed(base, cx, round, &entries),
+                Role::Secondary(secondary) => secondary.on_listed(base, cx, round, &entries),
                 Role::Joiner(joiner) => joiner.on_listed(base, cx, round, &entries),
-                Role::Outside | Role::Orphan => {}
+                Role::Outside | Role::NoPrimary => {}
             },
             (Event::SumsRead { round, chunk, sums }, role) => {
                 let asked_by = match role {
-                    Role::Backup(backup) if backup.round() == round => Some(backup.primary()),
+                    Role::Secondary(secondary) if secondary.round() == round => Some(secondary.primary()),
                     Role::Joiner(joiner) if joiner.round() == round => joiner.primary(),
-                    Role::Backup(_) | Role::Joiner(_) | Role::Primary(_) | Role::Outside | Role::Orphan => None,
+                    Role::Secondary(_) | Role::Joiner(_) | Role::Primary(_) | Role::Outside | Role::NoPrimary => None,
                 };
                 if let Some(primary) = asked_by {
                     base.send(cx, primary, Body::Sums { round, chunk, sums });
                 }
             }
-            (Event::DifferenceRead { round, chunk, image }, Role::Primary(primary)) => {
-                primary.on_difference(base, cx, round, chunk, image);
+            (Event::DeltaRead { round, chunk, image }, Role::Primary(primary)) => {
+                primary.on_delta(base, cx, round, chunk, image);
             }
             (Event::UnreadableFound { round, chunk, version, blocks }, Role::Primary(primary)) => {
                 primary.on_found(base, cx, (round, chunk), version, blocks);
             }
-            (Event::BlocksRead { round, chunk, of, extent, version, data }, Role::Backup(backup)) => {
-                if round == backup.round() {
-                    base.send(cx, backup.primary(), Body::Blocks { round, chunk, of, extent, version, data });
+            (Event::BlocksRead { round, chunk, live_layer, extent, version, data }, Role::Secondary(secondary)) => {
+                if round == secondary.round() {
+                    base.send(
+                        cx,
+                        secondary.primary(),
+                        Body::Blocks { round, chunk, live_layer, extent, version, data },
+                    );
                 }
             }
-            (Event::BlocksRead { round, chunk, of, extent, version, data }, Role::Primary(primary)) => {
-                primary.on_scrub_read(base, cx, (round, chunk), (of, extent), version, data);
+            (Event::BlocksRead { round, chunk, live_layer, extent, version, data }, Role::Primary(primary)) => {
+                primary.on_scrub_read(base, cx, (round, chunk), (live_layer, extent), version, data);
             }
             (Event::Scrub { chunk, confirmed }, Role::Primary(primary)) => {
                 primary.on_scrub(base, cx, chunk, confirmed);
@@ -317,26 +327,26 @@ impl<D: Clone> Pg<D> {
             (Event::Verified { round, chunk, verified }, Role::Primary(primary)) => {
                 primary.on_verified(base, cx, None, (round, chunk), verified);
             }
-            (Event::Verified { round, chunk, verified }, Role::Backup(backup)) => {
-                let (scrub, round) = (round, backup.round());
-                base.send(cx, backup.primary(), Body::Verified { round, scrub, chunk, verified });
+            (Event::Verified { round, chunk, verified }, Role::Secondary(secondary)) => {
+                let (scrub, round) = (round, secondary.round());
+                base.send(cx, secondary.primary(), Body::Verified { round, scrub, chunk, verified });
             }
-            (Event::Reserved { chunk, granted }, Role::Backup(backup)) => {
-                base.send(cx, backup.primary(), Body::Reserved { round: backup.round(), chunk, granted });
+            (Event::Reserved { chunk, granted }, Role::Secondary(secondary)) => {
+                base.send(cx, secondary.primary(), Body::Reserved { round: secondary.round(), chunk, granted });
             }
             (Event::Reserved { chunk, granted }, Role::Joiner(joiner)) => {
                 joiner.on_reserved(base, cx, chunk, granted);
             }
-            (Event::BlocksReserved { ask, granted }, role) => {
-                if base.blocks_reserved(cx, ask, granted) {
+            (Event::BlocksReserved { reservation, granted }, role) => {
+                if base.blocks_reserved(cx, reservation, granted) {
                     match role {
-                        Role::Primary(primary) => primary.on_room(base, cx, base.own, ask, granted),
-                        Role::Backup(backup) => {
-                            let round = backup.round();
-                            base.send(cx, backup.primary(), Body::BlocksReserved { round, ask, granted });
+                        Role::Primary(primary) => primary.on_blocks_reserved(base, cx, base.own, reservation, granted),
+                        Role::Secondary(secondary) => {
+                            let round = secondary.round();
+                            base.send(cx, secondary.primary(), Body::BlocksReserved { round, reservation, granted });
                         }
-                        Role::Joiner(joiner) => joiner.on_room(base, cx, ask, granted),
-                        Role::Outside | Role::Orphan => {}
+                        Role::Joiner(joiner) => joiner.on_blocks_reserved(base, cx, reservation, granted),
+                        Role::Outside | Role::NoPrimary => {}
                     }
                 }
             }
@@ -346,8 +356,8 @@ impl<D: Clone> Pg<D> {
                 }
                 match role {
                     Role::Primary(primary) => primary.on_connected(base, cx, member),
-                    Role::Backup(backup) => backup.reconnected(base, cx),
-                    Role::Joiner(_) | Role::Outside | Role::Orphan => {}
+                    Role::Secondary(secondary) => secondary.reconnected(base, cx),
+                    Role::Joiner(_) | Role::Outside | Role::NoPrimary => {}
                 }
             }
             (Event::PeerDisconnected(member), role) => {
@@ -361,10 +371,10 @@ impl<D: Clone> Pg<D> {
                     primary.on_rejected(base, cx);
                 }
             }
-            (Event::Emptied, Role::Joiner(_) | Role::Outside) => base.emptied(),
+            (Event::ReplicaDeleted, Role::Joiner(_) | Role::Outside) => base.reset(),
             (Event::Activated { epoch }, role) if epoch == base.epoch() => {
                 if let Some(config) = &mut base.config {
-                    config.to_activate = false;
+                    config.needs_activation = false;
                 }
                 if let Role::Primary(primary) = role {
                     primary.on_activated(base, cx);
@@ -380,14 +390,14 @@ impl<D: Clone> Pg<D> {
                 Event::Cancel { .. }
                 | Event::Merged { .. }
                 | Event::ReadDone { .. }
-                | Event::DifferenceRead { .. }
+                | Event::DeltaRead { .. }
                 | Event::UnreadableFound { .. }
                 | Event::BlocksRead { .. }
                 | Event::Verified { .. }
                 | Event::Reserved { .. }
                 | Event::ProposalRejected { .. }
                 | Event::Activated { .. }
-                | Event::Emptied
+                | Event::ReplicaDeleted
                 | Event::SyncPermit
                 | Event::Tick { .. },
                 _,
@@ -401,7 +411,8 @@ impl<D: Clone> Pg<D> {
         if named > epoch {
             cx.emit(Effect::FetchConfig { pg: self.base.id, at_least: named });
         }
-        let refusal = if named == epoch { Refusal::NotPrimary { epoch } } else { Refusal::WrongEpoch { epoch } };
+        let refusal =
+            if named == epoch { PgRejection::NotPrimary { epoch } } else { PgRejection::WrongEpoch { epoch } };
         cx.refuse(request, refusal);
     }
 
@@ -421,18 +432,18 @@ impl<D: Clone> Pg<D> {
         if let Some(old) = base.config.as_ref().and_then(CoreConfig::primary_member)
             && old != base.own
         {
-            base.waits.holder(cx.now, old, cx.leases.lapses(old));
+            base.lease_waits.add_holder(cx.now, old, cx.leases.expiry(old));
         }
         // No reads precede epoch 1; if it names this incarnation, no earlier one can have granted a lease.
         if config.epoch == Epoch(1) && config.in_sync.contains(&base.own) {
-            base.waits.nothing_was_granted();
+            base.lease_waits.skip_restart_wait();
         }
         base.clear_gates();
         base.config = Some(config);
         let before = std::mem::replace(&mut self.role, Role::Outside);
-        let flight = leave(before, base, cx);
-        hand_back(flight.is_some(), base, cx);
-        self.role = enter(base, cx, joiners, flight);
+        let window = leave_role(before, base, cx);
+        return_leases(window.is_some(), base, cx);
+        self.role = enter_role(base, cx, joiners, window);
         if let Some(early) = self.early.take() {
             self.on_message(cx, early);
         }
@@ -448,16 +459,16 @@ impl<D: Clone> Pg<D> {
         if message.epoch > base.epoch() {
             // Acted upon once the configuration is known, not before.
             cx.emit(Effect::FetchConfig { pg: base.id, at_least: message.epoch });
-            if base.planted.is(Bug::HandBackBeforeLeaving) {
-                let early = Message { epoch: message.epoch, ..base.message(message.from, Body::HandBack) };
+            if base.injected.is(Bug::HandBackBeforeLeaving) {
+                let early = Message { epoch: message.epoch, ..base.message(message.from, Body::ReturnLeases) };
                 cx.emit(Effect::Send(early));
             }
-            if matches!(message.body, Body::Collect { .. } | Body::JoinStart { .. } | Body::HandBack) {
+            if matches!(message.body, Body::Collect { .. } | Body::JoinStart { .. } | Body::ReturnLeases) {
                 self.early = Some(message);
             }
             return;
         }
-        if message.epoch < base.epoch() || !base.same(message.to, base.own) {
+        if message.epoch < base.epoch() || !base.is_same(message.to, base.own) {
             if !refused {
                 base.send(cx, message.from, Body::Refused);
             }
@@ -465,14 +476,16 @@ impl<D: Clone> Pg<D> {
         }
         let Message { from, body, .. } = message;
         // A message in this epoch proves that its sender has left all earlier ones.
-        base.waits.handed_back(from);
+        base.lease_waits.on_returned(from);
         match &mut self.role {
             Role::Primary(primary) => primary.on_message(base, cx, from, body),
-            Role::Backup(backup) if base.same(from, backup.primary()) => backup.on_message(base, cx, body),
-            Role::Joiner(joiner) if joiner.primary().is_some_and(|primary| base.same(from, primary)) => {
+            Role::Secondary(secondary) if base.is_same(from, secondary.primary()) => {
+                secondary.on_message(base, cx, body)
+            }
+            Role::Joiner(joiner) if joiner.primary().is_some_and(|primary| base.is_same(from, primary)) => {
                 joiner.on_message(base, cx, body);
             }
-            Role::Backup(_) | Role::Joiner(_) | Role::Outside | Role::Orphan => {}
+            Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => {}
         }
     }
 
@@ -482,7 +495,7 @@ impl<D: Clone> Pg<D> {
         if let Role::Joiner(joiner) = &mut self.role {
             joiner.on_durable(base, cx);
         }
-        base.open_gate(cx);
+        base.send_ready(cx);
         if let Role::Primary(primary) = &mut self.role {
             primary.on_durable(base, cx);
         }
@@ -494,24 +507,28 @@ impl<D: Clone> Pg<D> {
         (base.failed, base.no_space) = (true, no_space);
         match &mut self.role {
             Role::Primary(primary) => primary.fail(base, cx),
-            Role::Backup(backup) => base.send(cx, backup.primary(), Body::CannotApply),
+            Role::Secondary(secondary) => base.send(cx, secondary.primary(), Body::CannotApply),
             Role::Joiner(joiner) => {
                 if let Some(primary) = joiner.primary() {
                     base.send(cx, primary, cannot_apply(base));
                 }
             }
-            Role::Outside | Role::Orphan => {}
+            Role::Outside | Role::NoPrimary => {}
         }
     }
 }
 
 /// Ends a role. Returns the in-flight writes if the role was primary.
-pub(super) fn leave<D: Clone>(role: Role<D>, base: &mut Base<D>, cx: &mut Cx<'_, D>) -> Option<Flight<D>> {
-    base.end_promises(cx);
+pub(super) fn leave_role<D: Clone>(
+    role: Role<D>,
+    base: &mut ReplicaState<D>,
+    cx: &mut Cx<'_, D>,
+) -> Option<WriteWindow<D>> {
+    base.release_all_blocks(cx);
     match role {
         Role::Primary(primary) => Some(primary.close(base, cx)),
-        Role::Backup(backup) => {
-            if backup.has_reserved() {
+        Role::Secondary(secondary) => {
+            if secondary.has_reserved() {
                 cx.emit(Effect::ReleaseReservations);
             }
             None
@@ -522,50 +539,55 @@ pub(super) fn leave<D: Clone>(role: Role<D>, base: &mut Base<D>, cx: &mut Cx<'_,
             }
             None
         }
-        Role::Outside | Role::Orphan => None,
+        Role::Outside | Role::NoPrimary => None,
     }
 }
 
 /// Returns a former primary's leases, so that the new primary need not wait for them to expire (S6). A secondary's
 /// reply to `Collect` does the same, but this replica may have left the PG.
-fn hand_back<D: Clone>(was_primary: bool, base: &Base<D>, cx: &mut Cx<'_, D>) {
+fn return_leases<D: Clone>(was_primary: bool, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
     let primary = base.config.as_ref().and_then(CoreConfig::primary_member);
     if let Some(primary) = primary.filter(|primary| was_primary && *primary != base.own) {
-        base.send(cx, primary, Body::HandBack);
+        base.send(cx, primary, Body::ReturnLeases);
     }
 }
 
 /// Clears the failed state, so that the store accepts changes again.
-pub(super) fn accept_changes<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+pub(super) fn clear_failure<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
     (base.failed, base.no_space, base.behind) = (false, false, false);
     let ticket = base.ticket();
     cx.emit(Effect::ClearFailure { ticket });
 }
 
 /// Enters the role that the configuration assigns to this incarnation.
-fn enter<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>, flight: Option<Flight<D>>) -> Role<D> {
+fn enter_role<D: Clone>(
+    base: &mut ReplicaState<D>,
+    cx: &mut Cx<'_, D>,
+    joiners: Vec<Member>,
+    window: Option<WriteWindow<D>>,
+) -> Role<D> {
     if base.behind && base.config.as_ref().is_some_and(|config| config.forced) {
         // S12: the operator has accepted the data loss.
-        accept_changes(base, cx);
+        clear_failure(base, cx);
     }
     let Some(config) = &base.config else { return Role::Outside };
-    let named = config.in_sync.iter().any(|member| base.same(*member, base.own));
+    let named = config.in_sync.iter().any(|member| base.is_same(*member, base.own));
     let primary = config.primary_member();
-    if named && primary.is_some_and(|primary| base.same(primary, base.own)) {
-        let flight = flight.unwrap_or_default();
-        let mut primary = Primary::open(base, cx, joiners, flight);
+    if named && primary.is_some_and(|primary| base.is_same(primary, base.own)) {
+        let window = window.unwrap_or_default();
+        let mut primary = Primary::open(base, cx, joiners, window);
         if base.failed {
             primary.fail(base, cx);
         }
         primary.try_serve(base, cx);
         return Role::Primary(Box::new(primary));
     }
-    if let Some(flight) = flight {
-        Primary::abandon(flight, base, cx);
+    if let Some(window) = window {
+        Primary::abandon(window, base, cx);
     }
     match (named, primary) {
-        (true, Some(primary)) => Role::Backup(Backup::new(primary)),
-        (true, None) => Role::Orphan,
+        (true, Some(primary)) => Role::Secondary(Secondary::new(primary)),
+        (true, None) => Role::NoPrimary,
         // An earlier incarnation is in sync. The MDM will name this one; until then no chunk may become unsynced.
         (false, _) if config.in_sync.iter().any(|member| member.device == base.own.device) => Role::Outside,
         (false, primary) => Role::Joiner(Joiner::new(primary)),

@@ -16,7 +16,7 @@ pub(super) enum Bug {
     /// S4: a secondary applies writes after a gap.
     AcceptGap,
     /// S4: writes are acknowledged when they are durable on the primary alone.
-    AckBeforeBackup,
+    AckBeforeSecondary,
     /// S5: a read may return an uncommitted write.
     DirtyRead,
     /// S5: reads do not check leases.
@@ -31,7 +31,7 @@ pub(super) enum Bug {
     HandBackBeforeLeaving,
     /// S8: a timeout counts as proof of death.
     #[cfg(test)]
-    SilenceIsProof,
+    TimeoutIsProof,
     /// S11: a primary serves before its activation is committed.
     AnswerUnactivated,
     /// A replica that is being moved is deleted before its replacement is in sync.
@@ -42,12 +42,12 @@ pub(super) enum Bug {
     DropChunksFirst,
     /// A partly deleted replica takes part in its PG.
     #[cfg(test)]
-    ActOnHalfCopy,
+    UsePartlyDeleted,
     /// S25: a deleted replica keeps its watermark.
     #[cfg(test)]
     KeepMarkOfDropped,
     /// S25: a joiner adopts the primary's watermark before its resync is complete.
-    MarkWhileFilled,
+    MarkDuringResync,
     /// S25: a watermark is trusted regardless of its volatility id.
     MarkOfOtherLineage,
     /// S13: an unreadable block is repaired from a different chunk version.
@@ -55,9 +55,9 @@ pub(super) enum Bug {
     /// S4: the reservations of writes that were never ordered are not released.
     KeepReservations,
     /// S13: scrub overwrites a differing replica without locking the chunk.
-    MendWhileWritten,
+    FixWithoutLock,
     /// S13: an unresponsive replica is assumed to lack the block too.
-    SilenceIsLoss,
+    TimeoutIsLoss,
     /// S13: a block that fails its checksum on the primary is sent to the other replicas.
     RepairUnverified,
     /// S7: a resent operation is ordered again.
@@ -71,7 +71,7 @@ pub(super) enum Bug {
     /// L8: a read waits for uncommitted writes of its own layer alone.
     ReadByLayer,
     /// L9: in-flight writes to several layers of a chunk stack are not limited.
-    NeverBar,
+    NoDivergenceLimit,
     /// L11: a replica merges layers using a tree that other replicas do not know yet.
     #[cfg(test)]
     MergeUnknown,
@@ -79,7 +79,7 @@ pub(super) enum Bug {
     #[cfg(test)]
     MergeBeforeMap,
     /// L14: a queued write is ordered without rechecking whether it needs a reservation.
-    HeldWithoutRoom,
+    SkipReservation,
     /// S14: a FLUSH with an old volatility id succeeds.
     FlushOfOtherMemory,
     /// S14: a FLUSH does not wait for the secondaries' disks.
@@ -95,20 +95,20 @@ pub(super) enum Bug {
     #[cfg(test)]
     RestartStaysInSync,
     /// S25: the new PG of a split loses its operation records.
-    HalfForgetsOperations,
+    SplitForgetsOperations,
     /// S25: the new PG of a split forgets which sequences were assigned.
-    HalfForgetsOrder,
+    SplitForgetsOrder,
     /// S25: the new PG of a split forgets the leases that this device granted.
-    HalfForgetsGrants,
+    SplitForgetsGrants,
     /// S25: a replica keeps its role during a PG split.
-    SortBesideRole,
+    SplitKeepsRole,
 }
 
 /// The bug planted in one replica, if any.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Planted(pub(super) Option<Bug>);
+pub(super) struct InjectedBug(pub(super) Option<Bug>);
 
-impl Planted {
+impl InjectedBug {
     /// Always false outside tests, known at compile time.
     pub(super) fn is(self, bug: Bug) -> bool {
         cfg!(test) && self.0 == Some(bug)

@@ -6,41 +6,41 @@
 
 use pflex_proto::ids::{ChunkId, Member};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::durability::Durability;
 use super::effect::Effect;
-use super::flight::Flight;
-use super::holds::Holds;
-use super::join::Join;
+use super::flight::WriteWindow;
+use super::holds::ChunkLocks;
+use super::join::Resync;
 use super::membership::Membership;
 use super::message::Body;
-use super::ordering::{resend, written};
+use super::ordering::{reply_written, resend};
 use super::planted::Bug;
 use super::reads::Reads;
 use super::reconcile::Reconcile;
-use super::repairs::{Elsewhere, Repairs, Wanted};
-use super::reservations::Reservations;
-use super::rooms::Rooms;
+use super::repairs::{RepairSource, Repairs, Requester};
+use super::reservations::ChunkReservations;
+use super::rooms::BlockReservations;
 use super::scrub::Scrub;
-use super::stream::Stream;
-use super::types::{ChunkEntry, ChunkImage, Extent, JoinTrouble, Refusal, Round, ScrubOutcome, Time};
+use super::stream::WriteStream;
+use super::types::{ChunkDelta, ChunkEntry, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, Time};
 
 /// The state of a primary in one epoch.
 #[derive(Debug)]
 pub(super) struct Primary<D> {
     pub(super) phase: Phase,
     /// The secondaries; empty until reconciliation ends.
-    pub(super) backups: Vec<Stream>,
-    pub(super) join: Option<Join>,
+    pub(super) secondaries: Vec<WriteStream>,
+    pub(super) resync: Option<Resync>,
     pub(super) membership: Membership,
-    pub(super) flight: Flight<D>,
+    pub(super) window: WriteWindow<D>,
     /// Writeback pools: writes that are not yet durable everywhere, and the requests waiting for them (S14).
     pub(super) durability: Durability,
     pub(super) reads: Reads<D>,
-    pub(super) holds: Holds<D>,
+    pub(super) locks: ChunkLocks<D>,
     pub(super) repairs: Repairs,
-    pub(super) reservations: Reservations,
-    pub(super) rooms: Rooms<D>,
+    pub(super) chunk_reservations: ChunkReservations,
+    pub(super) block_reservations: BlockReservations<D>,
     pub(super) scrub: Option<Scrub>,
 }
 
@@ -54,60 +54,65 @@ pub(super) enum Phase {
 }
 
 impl<D: Clone> Primary<D> {
-    /// Starts a new epoch. `flight` has the writes that this replica ordered as primary of the previous epoch. They are
+    /// Starts a new epoch. `window` has the writes that this replica ordered as primary of the previous epoch. They are
     /// in its own store, so reconciliation commits them (S1).
-    pub(super) fn open(base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>, flight: Flight<D>) -> Self {
+    pub(super) fn open(
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        joiners: Vec<Member>,
+        window: WriteWindow<D>,
+    ) -> Self {
         let own = base.own;
         let others: Vec<Member> = base.config.iter().flat_map(|config| &config.in_sync).copied().collect();
-        let others: Vec<Member> = others.into_iter().filter(|member| !base.same(*member, own)).collect();
+        let others: Vec<Member> = others.into_iter().filter(|member| !base.is_same(*member, own)).collect();
         if !others.is_empty() {
             cx.emit(Effect::RenewLeases);
         }
         let reconcile = Reconcile::start(base, cx, &others);
         Self {
             phase: Phase::Opening(reconcile),
-            backups: Vec::new(),
-            join: None,
+            secondaries: Vec::new(),
+            resync: None,
             membership: Membership::new(joiners),
-            flight,
+            window,
             durability: Durability::default(),
             reads: Reads::default(),
-            holds: Holds::default(),
+            locks: ChunkLocks::default(),
             repairs: Repairs::default(),
-            reservations: Reservations::default(),
-            rooms: Rooms::default(),
+            chunk_reservations: ChunkReservations::default(),
+            block_reservations: BlockReservations::default(),
             scrub: None,
         }
     }
 
     /// Ends the epoch. Returns the in-flight writes, which carry over if this replica stays primary.
-    pub(super) fn close(mut self, base: &Base<D>, cx: &mut Cx<'_, D>) -> Flight<D> {
-        self.give_up_scrub(cx);
-        let refusal = Refusal::WrongEpoch { epoch: base.epoch() };
+    pub(super) fn close(mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) -> WriteWindow<D> {
+        self.abort_scrub(cx);
+        let refusal = PgRejection::WrongEpoch { epoch: base.epoch() };
         for request in self.reads.drain() {
             cx.refuse(request, refusal);
         }
-        for request in self.holds.drain().into_iter().chain(self.rooms.drain()) {
+        for request in self.locks.drain().into_iter().chain(self.block_reservations.drain()) {
             cx.refuse(request, refusal);
         }
-        self.end_flushes(base, cx, refusal);
-        self.flight
+        self.fail_flushes(base, cx, refusal);
+        self.window
     }
 
     /// Fails a former primary's in-flight writes with `OutcomeUnknown`: the next primary may or may not have them.
-    pub(super) fn abandon(mut flight: Flight<D>, base: &Base<D>, cx: &mut Cx<'_, D>) {
-        while let Some(entry) = flight.pop_front() {
+    pub(super) fn abandon(mut window: WriteWindow<D>, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        while let Some(entry) = window.pop_front() {
             for request in entry.waiting {
-                cx.refuse(request, Refusal::OutcomeUnknown { epoch: base.epoch() });
+                cx.refuse(request, PgRejection::OutcomeUnknown { epoch: base.epoch() });
             }
         }
     }
 
-    pub(super) fn not_ready(&self, base: &Base<D>) -> Option<Refusal> {
+    pub(super) fn not_ready(&self, base: &ReplicaState<D>) -> Option<PgRejection> {
         let epoch = base.epoch();
         match &self.phase {
-            _ if base.failed => Some(Refusal::CopyFailed),
-            Phase::Opening(_) => Some(Refusal::Opening { epoch }),
+            _ if base.failed => Some(PgRejection::ReplicaFailed),
+            Phase::Opening(_) => Some(PgRejection::Opening { epoch }),
             Phase::Serving => None,
         }
     }
@@ -117,10 +122,10 @@ impl<D: Clone> Primary<D> {
     }
 
     pub(super) fn in_flight(&self) -> usize {
-        self.flight.len()
+        self.window.len()
     }
 
-    pub(super) fn on_message(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, body: Body<D>) {
+    pub(super) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, from: Member, body: Body<D>) {
         // After a store failure, in-memory state is ahead of the store and must not reach another replica.
         if base.failed {
             return;
@@ -130,42 +135,46 @@ impl<D: Clone> Primary<D> {
                 return self.membership.cannot_apply(base, cx, from);
             }
             reconcile.on_message(base, cx, from, &body);
-            self.exclude_older(base, cx);
+            self.exclude_stale(base, cx);
             return self.try_serve(base, cx);
         }
-        let backup = self.backups.iter_mut().find(|backup| base.same(backup.member, from));
-        match (body, backup) {
-            (Body::WriteAck { round, through }, Some(backup)) if round == backup.round => {
-                backup.acknowledge(cx.now, through);
+        let secondary = self.secondaries.iter_mut().find(|secondary| base.is_same(secondary.member, from));
+        match (body, secondary) {
+            (Body::WriteAck { round, through }, Some(secondary)) if round == secondary.round => {
+                secondary.acknowledge(cx.now, through);
                 self.advance(base, cx);
             }
-            (Body::Durable { round, through }, Some(backup)) if round == backup.round => {
-                backup.made_durable(cx.now, through);
+            (Body::Durable { round, through }, Some(secondary)) if round == secondary.round => {
+                secondary.made_durable(cx.now, through);
                 self.advance(base, cx);
             }
-            (Body::Gap { round, after }, Some(backup)) if round == backup.round && after >= backup.acknowledged() => {
-                resend(base, cx, backup, &self.flight, after);
+            (Body::Gap { round, after }, Some(secondary))
+                if round == secondary.round && after >= secondary.acknowledged() =>
+            {
+                resend(base, cx, secondary, &self.window, after);
             }
             (Body::CannotApply, Some(_)) => self.membership.cannot_apply(base, cx, from),
-            (Body::Reserved { round, chunk, granted }, Some(backup)) if round == backup.round => {
-                backup.answered(cx.now);
-                self.reservations.answered(chunk, backup.member);
+            (Body::Reserved { round, chunk, granted }, Some(secondary)) if round == secondary.round => {
+                secondary.on_reply(cx.now);
+                self.chunk_reservations.on_reply(chunk, secondary.member);
                 self.on_reserved(base, cx, from, chunk, granted);
             }
-            (Body::BlocksReserved { round, ask, granted }, Some(backup)) if round == backup.round => {
-                backup.answered(cx.now);
-                self.on_room(base, cx, from, ask, granted);
+            (Body::BlocksReserved { round, reservation, granted }, Some(secondary)) if round == secondary.round => {
+                secondary.on_reply(cx.now);
+                self.on_blocks_reserved(base, cx, from, reservation, granted);
             }
-            (Body::Blocks { round, chunk, of, extent, version, data }, Some(backup)) if round == backup.round => {
-                self.on_blocks(base, cx, from, (chunk, of.layer, extent), version, data);
+            (Body::Blocks { round, chunk, live_layer, extent, version, data }, Some(secondary))
+                if round == secondary.round =>
+            {
+                self.on_blocks(base, cx, from, (chunk, live_layer.layer, extent), version, data);
             }
-            (Body::Verified { round, scrub, chunk, verified }, Some(backup)) if round == backup.round => {
+            (Body::Verified { round, scrub, chunk, verified }, Some(secondary)) if round == secondary.round => {
                 self.on_verified(base, cx, Some(from), (scrub, chunk), verified);
             }
-            (Body::Sums { round, chunk, sums }, Some(backup)) if round == backup.round => {
+            (Body::Sums { round, chunk, sums }, Some(secondary)) if round == secondary.round => {
                 self.on_scrub_sums(base, cx, from, chunk, sums);
             }
-            (Body::Fixed { round, chunk }, Some(backup)) if round == backup.round => {
+            (Body::Fixed { round, chunk }, Some(secondary)) if round == secondary.round => {
                 self.on_scrub_fixed(base, cx, from, chunk);
             }
             (body, None) => self.on_joiner_message(base, cx, from, &body),
@@ -173,44 +182,50 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    fn on_joiner_message(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, body: &Body<D>) {
-        let Some(join) = self.join.as_mut().filter(|join| base.same(join.member(), from)) else { return };
+    fn on_joiner_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, from: Member, body: &Body<D>) {
+        let Some(resync) = self.resync.as_mut().filter(|resync| base.is_same(resync.member(), from)) else { return };
         let device = from.device;
         match body {
-            Body::CannotApply => return self.drop_joiner(base, cx, Some(JoinTrouble::CannotApply { device })),
-            Body::NoSpace => return self.drop_joiner(base, cx, Some(JoinTrouble::NoSpace { device })),
-            Body::Gap { round, .. } if *round == join.stream.round => return self.drop_joiner(base, cx, None),
+            Body::CannotApply => return self.drop_joiner(base, cx, Some(ResyncStall::CannotApply { device })),
+            Body::NoSpace => return self.drop_joiner(base, cx, Some(ResyncStall::NoSpace { device })),
+            Body::Gap { round, .. } if *round == resync.stream.round => return self.drop_joiner(base, cx, None),
             _ => {}
         }
-        if let Some(synced) = join.on_message(base, cx, &mut self.holds, body) {
-            self.release(base, cx, synced, false);
+        if let Some(synced) = resync.on_message(base, cx, &mut self.locks, body) {
+            self.unlock(base, cx, synced, false);
         }
         self.propose_ready_joiner(base, cx);
         self.advance(base, cx);
     }
 
-    pub(super) fn propose_ready_joiner(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
-        if let Some(join) = self.join.as_ref().filter(|join| join.is_ready()) {
-            self.membership.joiner_synced(base, cx, join.member());
+    pub(super) fn propose_ready_joiner(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let Some(resync) = self.resync.as_ref().filter(|resync| resync.is_ready()) {
+            self.membership.joiner_synced(base, cx, resync.member());
         }
     }
 
     /// Aborts the resync without an epoch change and releases the writes waiting for it (S10). Does nothing once the
     /// joiner has been proposed, because it then counts until the outcome is known (S3).
-    pub(super) fn drop_joiner(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, trouble: Option<JoinTrouble>) {
-        let proposed = self.join.as_ref().is_some_and(|join| self.membership.proposes(join.member()));
-        if proposed && !base.planted.is(Bug::JoinerNotAwaited) || base.planted.is(Bug::KeepSilentJoiner) {
+    pub(super) fn drop_joiner(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, stall: Option<ResyncStall>) {
+        let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
+        if proposed && !base.injected.is(Bug::JoinerNotAwaited) || base.injected.is(Bug::KeepSilentJoiner) {
             return;
         }
-        let Some(join) = self.join.take() else { return };
-        self.membership.joiner_dropped(cx.now, join.member(), trouble, base.jitter);
-        for chunk in join.held() {
-            self.release(base, cx, chunk, false);
+        let Some(resync) = self.resync.take() else { return };
+        self.membership.joiner_dropped(cx.now, resync.member(), stall, base.jitter);
+        for chunk in resync.locked_chunks() {
+            self.unlock(base, cx, chunk, false);
         }
         self.advance(base, cx);
     }
 
-    pub(super) fn on_listed(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, round: Round, entries: &[ChunkEntry]) {
+    pub(super) fn on_listed(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        entries: &[ChunkEntry],
+    ) {
         match &mut self.phase {
             _ if base.failed => {}
             Phase::Opening(reconcile) => {
@@ -221,91 +236,91 @@ impl<D: Clone> Primary<D> {
                 }
             }
             Phase::Serving => {
-                if let Some(join) = &mut self.join {
-                    join.on_listed(base, cx, &mut self.holds, round, entries);
+                if let Some(resync) = &mut self.resync {
+                    resync.on_listed(base, cx, &mut self.locks, round, entries);
                 }
             }
         }
     }
 
-    pub(super) fn on_difference(
+    pub(super) fn on_delta(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
         chunk: ChunkId,
-        image: Option<ChunkImage<D>>,
+        image: Option<ChunkDelta<D>>,
     ) {
-        if !base.failed && self.on_scrub_difference(base, cx, (round, chunk), image.as_ref()) {
+        if !base.failed && self.on_scrub_delta(base, cx, (round, chunk), image.as_ref()) {
             return;
         }
         match (&mut self.phase, image) {
             _ if base.failed => {}
-            (Phase::Opening(reconcile), Some(image)) => reconcile.on_difference(base, cx, round, chunk, image),
+            (Phase::Opening(reconcile), Some(image)) => reconcile.on_delta(base, cx, round, chunk, image),
             (Phase::Serving, Some(image)) => {
-                if let Some(join) = &mut self.join {
-                    join.on_difference(base, cx, round, chunk, image);
+                if let Some(resync) = &mut self.resync {
+                    resync.on_delta(base, cx, round, chunk, image);
                 }
             }
             // A primary cannot reconcile a chunk that it cannot read, so another replica should take over.
             (Phase::Opening(_), None) => self.fail(base, cx),
             // Try to repair the chunk from a secondary. Failing that, defer it and continue with the other chunks.
             (Phase::Serving, None) => {
-                if self.join.as_mut().is_some_and(|join| join.may_repair(round, chunk)) {
-                    match self.elsewhere(base) {
-                        Elsewhere::Ask => {
-                            self.repair(base, cx, chunk, Extent::CHUNK, Wanted::Joiner(round));
+                if self.resync.as_mut().is_some_and(|resync| resync.may_repair(round, chunk)) {
+                    match self.repair_source(base) {
+                        RepairSource::Available => {
+                            self.repair(base, cx, chunk, Extent::CHUNK, Requester::Joiner(round));
                             return;
                         }
-                        Elsewhere::Later => {}
-                        Elsewhere::Nowhere => cx.emit(Effect::Unreadable { chunk, extent: Extent::CHUNK }),
+                        RepairSource::Unreachable => {}
+                        RepairSource::Nowhere => cx.emit(Effect::Unreadable { chunk, extent: Extent::CHUNK }),
                     }
                 }
-                let held = &mut self.holds;
-                if self.join.as_mut().is_some_and(|join| join.unreadable(base, cx, held, round, chunk)) {
-                    self.release(base, cx, chunk, false);
+                let held = &mut self.locks;
+                if self.resync.as_mut().is_some_and(|resync| resync.defer_unreadable(base, cx, held, round, chunk)) {
+                    self.unlock(base, cx, chunk, false);
                 }
             }
         }
     }
 
-    pub(super) fn on_durable(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn on_durable(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if base.failed {
             return;
         }
         if let Phase::Opening(reconcile) = &mut self.phase {
             reconcile.list_own(base, cx);
         }
-        if let Some(join) = &mut self.join {
-            join.on_durable(base, cx);
+        if let Some(resync) = &mut self.resync {
+            resync.on_durable(base, cx);
         }
         self.try_serve(base, cx);
         self.advance(base, cx);
     }
 
     /// Stops serving and steps down, because this replica cannot apply an ordered write (S4).
-    pub(super) fn fail(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn fail(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         base.failed = true;
-        let flight = std::mem::take(&mut self.flight);
-        Self::abandon(flight, base, cx);
+        let window = std::mem::take(&mut self.window);
+        Self::abandon(window, base, cx);
         for request in self.reads.drain() {
-            cx.refuse(request, Refusal::CopyFailed);
+            cx.refuse(request, PgRejection::ReplicaFailed);
         }
-        for request in self.holds.drain().into_iter().chain(self.rooms.drain()) {
-            cx.refuse(request, Refusal::CopyFailed);
+        for request in self.locks.drain().into_iter().chain(self.block_reservations.drain()) {
+            cx.refuse(request, PgRejection::ReplicaFailed);
         }
-        self.end_flushes(base, cx, Refusal::CopyFailed);
-        self.give_up_scrub(cx);
+        self.fail_flushes(base, cx, PgRejection::ReplicaFailed);
+        self.abort_scrub(cx);
         self.repairs.clear();
         self.drop_joiner(base, cx, None);
-        self.membership.give_up(base, cx);
+        self.membership.step_down(base, cx);
     }
 
     /// Starts serving once all replicas are equal (S1), all local changes are durable, no earlier primary can still
     /// serve reads (S6), and the MDM has committed the activation (S11).
-    pub(super) fn try_serve(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn try_serve(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
-        let lapsed = base.waits.are_over(cx.now, cx.leases) || base.planted.is(Bug::NoLeaseWait);
+        let lapsed = base.lease_waits.have_expired(cx.now, cx.leases) || base.injected.is(Bug::NoLeaseWait);
         if !lapsed || base.failed || base.durable < base.issued {
             return;
         }
@@ -317,102 +332,103 @@ impl<D: Clone> Primary<D> {
         }
         // S11: activate last. Until then the MDM may still choose a replica that has left, so a late activation means
         // that fewer failures make such replicas stale needlessly.
-        if base.is_to_be_activated() {
+        if base.needs_activation() {
             return self.membership.activate(base, cx);
         }
         self.phase = Phase::Serving;
-        self.backups = opened.into_iter().map(|(member, round)| Stream::new(member, round, base.last)).collect();
+        self.secondaries =
+            opened.into_iter().map(|(member, round)| WriteStream::new(member, round, base.last)).collect();
         // Every replica has all of this replica's writes, including those in flight from the previous epoch.
         base.committed = base.last;
-        base.is_in_line();
+        base.mark_caught_up();
         if !self.holds_leases(base, cx) {
             // Secondaries that learned of the epoch late could not grant leases for it at the first request.
             cx.emit(Effect::RenewLeases);
         }
-        while let Some(entry) = self.flight.pop_front() {
+        while let Some(entry) = self.window.pop_front() {
             for request in entry.waiting {
-                written(base, cx, request, entry.write.version);
+                reply_written(base, cx, request, entry.write.version);
             }
         }
-        self.start_join(base, cx);
+        self.start_resync(base, cx);
     }
 
-    pub(super) fn on_connected(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) {
+    pub(super) fn on_connected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         if let Phase::Opening(reconcile) = &mut self.phase {
             return reconcile.on_connected(base, cx, member);
         }
-        if let Some(backup) = self.backups.iter_mut().find(|backup| backup.member == member) {
-            backup.set_down(None);
-            let acknowledged = backup.acknowledged();
-            resend(base, cx, backup, &self.flight, acknowledged);
-            self.ask_again_for_space(base, cx, member);
-            self.ask_again_for_room(base, cx, member);
+        if let Some(secondary) = self.secondaries.iter_mut().find(|secondary| secondary.member == member) {
+            secondary.set_down(None);
+            let acknowledged = secondary.acknowledged();
+            resend(base, cx, secondary, &self.window, acknowledged);
+            self.resend_chunk_reservations(base, cx, member);
+            self.resend_block_reservations(base, cx, member);
         }
-        self.start_join(base, cx);
+        self.start_resync(base, cx);
     }
 
-    pub(super) fn ask_again_for_space(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, member: Member) {
-        let Some(backup) = self.backups.iter().find(|backup| backup.member == member) else { return };
-        for (chunk, spare) in self.holds.reserving(member) {
-            self.reservations.ask(chunk, member);
-            base.send(cx, member, Body::Reserve { round: backup.round, chunk, spare });
+    pub(super) fn resend_chunk_reservations(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) else { return };
+        for (chunk, spare) in self.locks.reserving(member) {
+            self.chunk_reservations.on_request(chunk, member);
+            base.send(cx, member, Body::Reserve { round: secondary.round, chunk, spare });
         }
     }
 
-    pub(super) fn on_disconnected(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) {
+    pub(super) fn on_disconnected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         if let Phase::Opening(reconcile) = &mut self.phase {
             return reconcile.on_disconnected(base, cx, member);
         }
-        if let Some(backup) = self.backups.iter_mut().find(|backup| backup.member == member) {
-            backup.set_down(Some(cx.now));
+        if let Some(secondary) = self.secondaries.iter_mut().find(|secondary| secondary.member == member) {
+            secondary.set_down(Some(cx.now));
         }
-        self.reservations.disconnected(member);
+        self.chunk_reservations.disconnected(member);
         self.end_scrub(base, cx, ScrubOutcome::Interrupted);
-        self.repairs_without(base, cx, member);
-        if self.join.as_ref().is_some_and(|join| join.member() == member) {
+        self.repairs_on_disconnect(base, cx, member);
+        if self.resync.as_ref().is_some_and(|resync| resync.member() == member) {
             self.drop_joiner(base, cx, None);
         }
     }
 
-    pub(super) fn on_sync_permit(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        if let Some(join) = &mut self.join {
-            join.permit(base, cx, &mut self.holds);
+    pub(super) fn on_sync_permit(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let Some(resync) = &mut self.resync {
+            resync.permit(base, cx, &mut self.locks);
         }
     }
 
-    pub(super) fn start_join(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        if !self.is_serving() || self.join.is_some() || base.failed {
+    pub(super) fn start_resync(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if !self.is_serving() || self.resync.is_some() || base.failed {
             return;
         }
         if let Some(member) = self.membership.next_joiner(base, cx.now) {
-            self.join = Some(Join::start(base, cx, member));
+            self.resync = Some(Resync::start(base, cx, member));
         }
     }
 
-    pub(super) fn on_tick(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.try_serve(base, cx);
         if base.failed {
-            return self.membership.give_up(base, cx);
+            return self.membership.step_down(base, cx);
         }
-        self.exclude_older(base, cx);
-        if let Some(silent) = self.silent_backup(base, cx.now) {
-            self.membership.backup_silent(base, cx, silent);
+        self.exclude_stale(base, cx);
+        if let Some(silent) = self.timed_out_secondary(base, cx.now) {
+            self.membership.secondary_timed_out(base, cx, silent);
         }
-        if self.join.as_ref().is_some_and(|join| join.is_silent(cx.now)) {
+        if self.resync.as_ref().is_some_and(|resync| resync.has_timed_out(cx.now)) {
             self.drop_joiner(base, cx, None);
         }
-        if let Some(join) = &mut self.join {
-            join.on_tick(base, cx, &mut self.holds);
+        if let Some(resync) = &mut self.resync {
+            resync.on_tick(base, cx, &mut self.locks);
         }
         self.repairs_on_tick(base, cx);
         self.scrub_on_tick(base, cx);
         self.release_unused(base, cx);
-        self.give_back_room(base, cx);
+        self.release_unused_blocks(base, cx);
         self.propose_ready_joiner(base, cx);
-        self.start_join(base, cx);
+        self.start_resync(base, cx);
         let mut told = false;
-        for backup in &mut self.backups {
-            told |= backup.tell_watermark(base, cx);
+        for secondary in &mut self.secondaries {
+            told |= secondary.send_watermark(base, cx);
         }
         if told {
             cx.emit(Effect::NoteWatermark { watermark: base.committed });
@@ -421,9 +437,9 @@ impl<D: Clone> Primary<D> {
 
     /// Removes a replica that restarted from older files (S26) or differs too much (L9), so that it gets a resync.
     /// Hands the primary role to a replica that has newer writes (S26).
-    fn exclude_older(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    fn exclude_stale(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
-        if let Some(member) = reconcile.apart() {
+        if let Some(member) = reconcile.diverged() {
             return self.membership.cannot_apply(base, cx, member);
         }
         match reconcile.lost_writes(base) {
@@ -433,45 +449,48 @@ impl<D: Clone> Primary<D> {
             }
             Some(member) => self.membership.lost_writes(base, cx, member),
             None => {
-                if let Some(member) = reconcile.has_more(base) {
-                    self.membership.has_more(base, cx, member);
+                if let Some(member) = reconcile.peer_with_newer_writes(base) {
+                    self.membership.has_newer_writes(base, cx, member);
                 }
             }
         }
     }
 
     /// Handles a change of the joiner list within the epoch.
-    pub(super) fn on_joiners(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>) {
+    pub(super) fn on_joiners(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>) {
         self.membership.set_joiners(joiners);
-        let lost = self.join.as_ref().is_some_and(|join| !self.membership.may_join(join.member()));
+        let lost = self.resync.as_ref().is_some_and(|resync| !self.membership.may_join(resync.member()));
         if lost {
             self.drop_joiner(base, cx, None);
         }
-        self.start_join(base, cx);
+        self.start_resync(base, cx);
     }
 
     /// Handles the committed activation, after which the MDM promotes only replicas of this in-sync set (S11).
-    pub(super) fn on_activated(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn on_activated(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.membership.activated();
         self.try_serve(base, cx);
     }
 
     /// Handles a rejected proposal. A joiner that it proposed stops counting and is dropped (S3).
-    pub(super) fn on_rejected(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        let proposed = self.join.as_ref().is_some_and(|join| self.membership.proposes(join.member()));
+    pub(super) fn on_rejected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
         self.membership.rejected(base, cx.now);
         if proposed {
             self.drop_joiner(base, cx, None);
         }
     }
 
-    fn silent_backup(&self, base: &Base<D>, now: Time) -> Option<Member> {
-        use super::limits::{BACKUP_SILENT, RECONNECT_GRACE};
+    fn timed_out_secondary(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
+        use super::limits::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
         if let Phase::Opening(reconcile) = &self.phase {
-            return reconcile.silent(base, now);
+            return reconcile.timed_out(base, now);
         }
-        let down = |backup: &Stream| backup.down_since().is_some_and(|since| now.since(since) > RECONNECT_GRACE);
-        let owes = |backup: &Stream| backup.owes_since().is_some_and(|since| now.since(since) > BACKUP_SILENT);
-        self.backups.iter().find(|backup| down(backup) || owes(backup)).map(|backup| backup.member)
+        let down =
+            |secondary: &WriteStream| secondary.down_since().is_some_and(|since| now.since(since) > RECONNECT_GRACE);
+        let owes = |secondary: &WriteStream| {
+            secondary.awaiting_since().is_some_and(|since| now.since(since) > SECONDARY_TIMEOUT)
+        };
+        self.secondaries.iter().find(|secondary| down(secondary) || owes(secondary)).map(|secondary| secondary.member)
     }
 }

@@ -9,19 +9,19 @@ use std::{collections::HashMap, sync::Arc};
 use pflex_proto::ids::{ChunkId, Sequence};
 use pflex_proto::tree::View;
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
 use super::event::ClientRead;
-use super::join::Join;
+use super::join::Resync;
 use super::limits::MAX_READS;
 use super::planted::Bug;
 use super::primary::Primary;
-use super::repairs::{Elsewhere, Repaired, Wanted};
-use super::types::{Extent, Head, Outcome, Refusal, RequestId};
+use super::repairs::{RepairResult, RepairSource, Requester};
+use super::types::{Extent, Head, Outcome, PgRejection, RequestId};
 
 /// A read that has its data and waits for overlapping writes to commit.
 #[derive(Debug)]
-struct Parked<D> {
+struct ParkedRead<D> {
     request: RequestId,
     until: Sequence,
     data: D,
@@ -29,18 +29,18 @@ struct Parked<D> {
 
 /// A read that waits for the store, or for the repair of its blocks.
 #[derive(Clone, Debug)]
-struct Reading {
+struct PendingRead {
     chunk: ChunkId,
     head: Head,
     extent: Extent,
-    repaired: Repaired,
+    repaired: RepairResult,
 }
 
 /// A primary's reads in flight.
 #[derive(Debug)]
 pub(super) struct Reads<D> {
-    reading: HashMap<RequestId, Reading>,
-    parked: Vec<Parked<D>>,
+    reading: HashMap<RequestId, PendingRead>,
+    parked: Vec<ParkedRead<D>>,
 }
 
 impl<D> Default for Reads<D> {
@@ -55,14 +55,14 @@ impl<D> Reads<D> {
     }
 
     fn begin(&mut self, request: RequestId, chunk: ChunkId, head: Head, extent: Extent) {
-        self.reading.insert(request, Reading { chunk, head, extent, repaired: Repaired::No });
+        self.reading.insert(request, PendingRead { chunk, head, extent, repaired: RepairResult::NotTried });
     }
 
     /// Records a repair's result and returns the parameters to retry the read; `None` if the read was aborted.
-    pub(super) fn again(
+    pub(super) fn retry(
         &mut self,
         request: RequestId,
-        done: impl FnOnce(Extent) -> Repaired,
+        done: impl FnOnce(Extent) -> RepairResult,
     ) -> Option<(ChunkId, Option<Arc<View>>, Extent)> {
         let reading = self.reading.get_mut(&request)?;
         reading.repaired = done(reading.extent);
@@ -70,13 +70,13 @@ impl<D> Reads<D> {
     }
 
     pub(super) fn park(&mut self, request: RequestId, until: Sequence, data: D) {
-        self.parked.push(Parked { request, until, data });
+        self.parked.push(ParkedRead { request, until, data });
     }
 
     /// Removes and returns one parked read whose overlapping writes have committed.
     pub(super) fn release(&mut self, committed: Sequence) -> Option<(RequestId, D)> {
         let ready = self.parked.iter().position(|parked| parked.until <= committed)?;
-        let Parked { request, data, .. } = self.parked.swap_remove(ready);
+        let ParkedRead { request, data, .. } = self.parked.swap_remove(ready);
         Some((request, data))
     }
 
@@ -90,49 +90,55 @@ impl<D> Reads<D> {
 }
 
 impl<D: Clone> Primary<D> {
-    pub(super) fn on_read(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, read: ClientRead) {
+    pub(super) fn on_read(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, read: ClientRead) {
         let ClientRead { request, chunk, head, extent, .. } = read;
         if let Some(refusal) = self.not_ready(base) {
             return cx.refuse(request, refusal);
         }
         if !self.holds_leases(base, cx) {
-            return cx.refuse(request, Refusal::NoLease { epoch: base.epoch() });
+            return cx.refuse(request, PgRejection::NoLease { epoch: base.epoch() });
         }
         if self.reads.is_full() {
-            return cx.refuse(request, Refusal::Busy);
+            return cx.refuse(request, PgRejection::Busy);
         }
         let view = head.view.clone();
         self.reads.begin(request, chunk, head, extent);
         cx.emit(Effect::Read { request, chunk, view, extent });
     }
 
-    pub(super) fn on_read_done(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, request: RequestId, data: Option<D>) {
+    pub(super) fn on_read_done(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        request: RequestId,
+        data: Option<D>,
+    ) {
         let Some(reading) = self.reads.reading.remove(&request) else { return };
-        let Reading { chunk, extent, repaired, .. } = reading;
+        let PendingRead { chunk, extent, repaired, .. } = reading;
         let Some(data) = data else {
-            let refusal = match (repaired, self.elsewhere(base)) {
-                (Repaired::No, Elsewhere::Ask) => {
+            let refusal = match (repaired, self.repair_source(base)) {
+                (RepairResult::NotTried, RepairSource::Available) => {
                     self.reads.reading.insert(request, reading);
-                    return self.repair(base, cx, chunk, extent, Wanted::Read(request));
+                    return self.repair(base, cx, chunk, extent, Requester::Read(request));
                 }
-                (Repaired::No, Elsewhere::Nowhere) => {
+                (RepairResult::NotTried, RepairSource::Nowhere) => {
                     cx.emit(Effect::Unreadable { chunk, extent });
-                    Refusal::Unreadable
+                    PgRejection::Unreadable
                 }
                 (repaired, _) => repaired.refusal(),
             };
             return cx.refuse(request, refusal);
         };
         // S5: the data may include an uncommitted write.
-        let only = base.planted.is(Bug::ReadByLayer).then_some(reading.head.layer);
-        match self.flight.last_overlapping(chunk, extent, only) {
-            Some(until) if !base.planted.is(Bug::DirtyRead) => self.reads.park(request, until, data),
+        let only = base.injected.is(Bug::ReadByLayer).then_some(reading.head.layer);
+        match self.window.last_overlapping(chunk, extent, only) {
+            Some(until) if !base.injected.is(Bug::DirtyRead) => self.reads.park(request, until, data),
             Some(_) | None => self.answer_read(base, cx, request, data),
         }
     }
 
-    pub(super) fn release_reads(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
-        let answered = self.answered(base);
+    pub(super) fn release_reads(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let answered = self.last_acknowledged(base);
         while let Some((request, data)) = self.reads.release(answered) {
             self.answer_read(base, cx, request, data);
         }
@@ -140,20 +146,20 @@ impl<D: Clone> Primary<D> {
 
     /// Replies to a read, checking the leases last (S5). While they are valid, no other primary can have acknowledged a
     /// write, so the data is the latest committed.
-    pub(super) fn answer_read(&self, base: &Base<D>, cx: &mut Cx<'_, D>, request: RequestId, data: D) {
+    pub(super) fn answer_read(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, request: RequestId, data: D) {
         if self.holds_leases(base, cx) && !base.failed {
             cx.emit(Effect::Reply { request, outcome: Outcome::Read { data } });
         } else {
-            cx.refuse(request, Refusal::NoLease { epoch: base.epoch() });
+            cx.refuse(request, PgRejection::NoLease { epoch: base.epoch() });
         }
     }
 
     /// Returns whether this primary has a lease from every replica that could be promoted: the secondaries and a
     /// proposed joiner (S3, S6). A sole replica needs none.
-    pub(super) fn holds_leases(&self, base: &Base<D>, cx: &Cx<'_, D>) -> bool {
-        let joiner = self.join.iter().filter(|join| self.membership.proposes(join.member())).map(Join::member);
-        let mut granters = self.backups.iter().map(|backup| backup.member).chain(joiner);
-        base.planted.is(Bug::ReadWithoutLease)
+    pub(super) fn holds_leases(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> bool {
+        let joiner = self.resync.iter().filter(|join| self.membership.proposes(join.member())).map(Resync::member);
+        let mut granters = self.secondaries.iter().map(|secondary| secondary.member).chain(joiner);
+        base.injected.is(Bug::ReadWithoutLease)
             || granters.all(|granter| cx.leases.holds(cx.now, granter, base.id, base.epoch()))
     }
 }

@@ -8,34 +8,34 @@ use std::collections::HashMap;
 
 use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
-use super::limits::{BACKUP_SILENT, RETURNS_SILENT, SYNC_PARALLEL};
+use super::limits::{RESTART_TIMEOUT, SECONDARY_TIMEOUT, SYNC_PARALLEL};
 use super::message::Body;
 use super::planted::Bug;
-use super::types::{ChunkEntry, ChunkImage, Round, Time};
+use super::types::{ChunkDelta, ChunkEntry, Round, Time};
 
 /// The reconciliation state of one secondary.
 #[derive(Debug)]
 struct Peer {
     member: Member,
     round: Round,
-    stage: Stage,
+    stage: PeerStage,
     /// The highest sequence that the secondary has ever had.
     highest: Sequence,
     /// Since when a reply has been outstanding or the connection has been down.
-    owes_since: Time,
+    awaiting_since: Time,
     watermark: Sequence,
-    theirs: HashMap<ChunkId, Option<Version>>,
+    versions: HashMap<ChunkId, Option<Version>>,
     to_fix: Vec<ChunkId>,
     /// Chunks being compared: `true` while waiting for the peer, `false` while waiting for the local store.
     fixing: HashMap<ChunkId, bool>,
     /// A chunk stack differs by more than fits into one message and one journal record (L9).
-    is_apart: bool,
+    has_diverged: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum PeerStage {
     Unreached,
     Collecting,
     Collected,
@@ -45,7 +45,7 @@ enum Stage {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Own {
+enum OwnListing {
     Waiting,
     Listing(Round),
     Listed,
@@ -55,21 +55,21 @@ enum Own {
 #[derive(Debug)]
 pub(super) struct Reconcile {
     peers: Vec<Peer>,
-    own: Own,
+    own: OwnListing,
 }
 
 impl Reconcile {
     /// Starts reconciling with the secondaries `others`.
-    pub(super) fn start<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>, others: &[Member]) -> Self {
+    pub(super) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, others: &[Member]) -> Self {
         let peers = others.iter().map(|member| Peer::new(*member, cx.now)).collect();
-        let mut reconcile = Self { peers, own: Own::Waiting };
+        let mut reconcile = Self { peers, own: OwnListing::Waiting };
         reconcile.restart(base, cx);
         reconcile
     }
 
     /// Starts over with all secondaries: what one reported before its connection broke may be stale.
-    fn restart<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        self.own = Own::Waiting;
+    fn restart<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.own = OwnListing::Waiting;
         for peer in &mut self.peers {
             *peer = Peer::new(peer.member, cx.now);
             peer.collect(base, cx);
@@ -77,13 +77,13 @@ impl Reconcile {
         self.list_own(base, cx);
     }
 
-    pub(super) fn on_connected<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) {
+    pub(super) fn on_connected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         if self.peers.iter().any(|peer| peer.member == member) {
             self.restart(base, cx);
         }
     }
 
-    pub(super) fn on_disconnected<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) {
+    pub(super) fn on_disconnected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         if self.peers.iter().any(|peer| peer.member == member) {
             self.restart(base, cx);
         }
@@ -91,27 +91,27 @@ impl Reconcile {
 
     /// Returns a secondary that has timed out. A newly restarted primary waits longer and lets the MDM remove them:
     /// they may know that its files are stale (S26), and hosts do not boot simultaneously after a power loss.
-    pub(super) fn silent<D: Clone>(&self, base: &Base<D>, now: Time) -> Option<Member> {
-        let patience = if base.in_line { BACKUP_SILENT } else { RETURNS_SILENT };
+    pub(super) fn timed_out<D: Clone>(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
+        let timeout = if base.caught_up { SECONDARY_TIMEOUT } else { RESTART_TIMEOUT };
         let owes = |peer: &&Peer| match peer.stage {
-            Stage::Unreached | Stage::Collecting | Stage::Opening => true,
+            PeerStage::Unreached | PeerStage::Collecting | PeerStage::Opening => true,
             // A slow local store must not count as a peer timeout.
-            Stage::Fixing => peer.fixing.values().any(|theirs| *theirs),
-            Stage::Collected | Stage::Opened => false,
+            PeerStage::Fixing => peer.fixing.values().any(|theirs| *theirs),
+            PeerStage::Collected | PeerStage::Opened => false,
         };
-        let late = |peer: &&Peer| now.since(peer.owes_since) > patience;
+        let late = |peer: &&Peer| now.since(peer.awaiting_since) > timeout;
         self.peers.iter().filter(owes).find(late).map(|peer| peer.member)
     }
 
     /// Returns whether all secondaries have sent their lists and the comparison has not begun.
     fn is_collected(&self) -> bool {
-        self.own == Own::Waiting && self.peers.iter().all(|peer| peer.stage == Stage::Collected)
+        self.own == OwnListing::Waiting && self.peers.iter().all(|peer| peer.stage == PeerStage::Collected)
     }
 
     /// Returns a replica whose highest sequence is below some replica's watermark, so that it lacks committed writes
     /// (S26). It restarted from older files and must not be compared with.
-    pub(super) fn lost_writes<D: Clone>(&self, base: &Base<D>) -> Option<Member> {
-        if !self.is_collected() || base.planted.is(Bug::TrustOldFiles) {
+    pub(super) fn lost_writes<D: Clone>(&self, base: &ReplicaState<D>) -> Option<Member> {
+        if !self.is_collected() || base.injected.is(Bug::TrustOldFiles) {
             return None;
         }
         let committed = self.peers.iter().map(|peer| peer.watermark).fold(base.committed, Sequence::max);
@@ -124,23 +124,23 @@ impl Reconcile {
     /// Returns a secondary with a higher sequence than this newly restarted primary (S26). Any in-sync replica may be
     /// primary, and one with stale files has fewer writes, even if no replica knows yet that the missing ones
     /// committed.
-    pub(super) fn has_more<D: Clone>(&self, base: &Base<D>) -> Option<Member> {
-        if !self.is_collected() || base.in_line || base.planted.is(Bug::TrustOldFiles) {
+    pub(super) fn peer_with_newer_writes<D: Clone>(&self, base: &ReplicaState<D>) -> Option<Member> {
+        if !self.is_collected() || base.caught_up || base.injected.is(Bug::TrustOldFiles) {
             return None;
         }
-        let most = self.peers.iter().max_by_key(|peer| peer.highest)?;
-        (most.highest > base.highest()).then_some(most.member)
+        let newest = self.peers.iter().max_by_key(|peer| peer.highest)?;
+        (newest.highest > base.highest()).then_some(newest.member)
     }
 
     /// Returns a secondary with a chunk stack that one atomic step cannot fix. L9 prevents this unless all replicas of
     /// a writeback pool lost their memory. The secondary is then removed and resynced in several steps (S10).
-    pub(super) fn apart(&self) -> Option<Member> {
-        self.peers.iter().find(|peer| peer.is_apart).map(|peer| peer.member)
+    pub(super) fn diverged(&self) -> Option<Member> {
+        self.peers.iter().find(|peer| peer.has_diverged).map(|peer| peer.member)
     }
 
     /// Returns each secondary with its round once reconciliation is complete.
     pub(super) fn opened(&self) -> Option<Vec<(Member, Round)>> {
-        let all = self.own == Own::Listed && self.peers.iter().all(|peer| peer.stage == Stage::Opened);
+        let all = self.own == OwnListing::Listed && self.peers.iter().all(|peer| peer.stage == PeerStage::Opened);
         all.then(|| self.peers.iter().map(|peer| (peer.member, peer.round)).collect())
     }
 
@@ -151,36 +151,36 @@ impl Reconcile {
 
     pub(super) fn on_message<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         from: Member,
         body: &Body<D>,
     ) {
-        let Some(peer) = self.peers.iter_mut().find(|peer| base.same(peer.member, from)) else { return };
+        let Some(peer) = self.peers.iter_mut().find(|peer| base.is_same(peer.member, from)) else { return };
         match body {
             Body::VersionList { round, highest, watermark, entries, more }
-                if *round == peer.round && peer.stage == Stage::Collecting =>
+                if *round == peer.round && peer.stage == PeerStage::Collecting =>
             {
-                peer.owes_since = cx.now;
+                peer.awaiting_since = cx.now;
                 (peer.highest, peer.watermark) = (*highest, *watermark);
-                peer.theirs.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
+                peer.versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
                 if !more {
-                    peer.stage = Stage::Collected;
+                    peer.stage = PeerStage::Collected;
                     self.list_own(base, cx);
                 }
             }
             Body::Sums { round, chunk, sums } if *round == peer.round && peer.fixing.contains_key(chunk) => {
-                peer.owes_since = cx.now;
+                peer.awaiting_since = cx.now;
                 peer.fixing.insert(*chunk, false);
                 let (round, chunk, theirs) = (*round, *chunk, sums.clone());
-                cx.emit(Effect::ReadDifference { round, chunk, theirs });
+                cx.emit(Effect::ReadDelta { round, chunk, theirs });
             }
             Body::Fixed { round, chunk } if *round == peer.round && peer.fixing.remove(chunk).is_some() => {
-                peer.owes_since = cx.now;
+                peer.awaiting_since = cx.now;
                 peer.fix_next(base, cx);
             }
-            Body::Opened { round } if *round == peer.round && peer.stage == Stage::Opening => {
-                peer.stage = Stage::Opened;
+            Body::Opened { round } if *round == peer.round && peer.stage == PeerStage::Opening => {
+                peer.stage = PeerStage::Opened;
             }
             _ => {}
         }
@@ -188,14 +188,18 @@ impl Reconcile {
 
     /// Lists the primary's chunks once all watermarks are known and all its writes are durable: an operation whose
     /// write could still fail here must not enter another replica's table (S7).
-    pub(super) fn list_own<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn list_own<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let durable = base.durable >= base.issued;
-        if self.is_collected() && durable && self.lost_writes(base).is_none() && self.has_more(base).is_none() {
+        if self.is_collected()
+            && durable
+            && self.lost_writes(base).is_none()
+            && self.peer_with_newer_writes(base).is_none()
+        {
             // No later write may reuse a sequence that any replica has seen or considers committed.
             base.last = self.peers.iter().map(|peer| peer.highest.max(peer.watermark)).fold(base.last, Sequence::max);
             let above = self.peers.iter().map(|peer| peer.watermark).fold(base.committed, Sequence::min);
             let round = base.next_round();
-            self.own = Own::Listing(round);
+            self.own = OwnListing::Listing(round);
             cx.emit(Effect::ListVersions { round, above: Some(above) });
         }
     }
@@ -204,12 +208,12 @@ impl Reconcile {
     /// replica must not be primary. Only a forced promotion leads to that, and it accepts the chunk as it is.
     pub(super) fn on_listed<D: Clone>(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
         entries: &[ChunkEntry],
     ) -> bool {
-        if self.own != Own::Listing(round) {
+        if self.own != OwnListing::Listing(round) {
             return true;
         }
         let unsynced = || entries.iter().filter(|entry| entry.version.is_none());
@@ -225,37 +229,37 @@ impl Reconcile {
                 cx.emit(Effect::SetVersion { ticket, chunk: entry.chunk, version });
             }
         }
-        self.own = Own::Listed;
+        self.own = OwnListing::Listed;
         let own: HashMap<ChunkId, Option<Version>> = entries.iter().map(|entry| (entry.chunk, entry.version)).collect();
         for peer in &mut self.peers {
             peer.compare(&own);
-            if base.planted.is(Bug::SkipReconcile) {
+            if base.injected.is(Bug::SkipReconcile) {
                 peer.to_fix.clear();
             }
-            peer.stage = Stage::Fixing;
-            peer.owes_since = cx.now;
+            peer.stage = PeerStage::Fixing;
+            peer.awaiting_since = cx.now;
             peer.fix_next(base, cx);
         }
         true
     }
 
-    pub(super) fn on_difference<D: Clone>(
+    pub(super) fn on_delta<D: Clone>(
         &mut self,
-        base: &Base<D>,
+        base: &ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
         chunk: ChunkId,
-        image: ChunkImage<D>,
+        image: ChunkDelta<D>,
     ) {
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.round == round) else { return };
         if let Some(theirs) = peer.fixing.get_mut(&chunk) {
             if image.more {
-                peer.is_apart = true;
+                peer.has_diverged = true;
                 return;
             }
             *theirs = true;
-            peer.owes_since = cx.now;
-            let operations = base.operations.of_chunk(chunk);
+            peer.awaiting_since = cx.now;
+            let operations = base.operations.entries_for(chunk);
             base.send(cx, peer.member, Body::Fix { round, chunk, image, operations });
         }
     }
@@ -266,28 +270,28 @@ impl Peer {
         Self {
             member,
             round: Round(0),
-            stage: Stage::Unreached,
+            stage: PeerStage::Unreached,
             highest: Sequence(0),
-            owes_since: now,
+            awaiting_since: now,
             watermark: Sequence(0),
-            theirs: HashMap::new(),
+            versions: HashMap::new(),
             to_fix: Vec::new(),
             fixing: HashMap::new(),
-            is_apart: false,
+            has_diverged: false,
         }
     }
 
-    fn collect<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    fn collect<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if base.is_connected(self.member) {
             self.round = base.next_round();
-            self.stage = Stage::Collecting;
+            self.stage = PeerStage::Collecting;
             base.send(cx, self.member, Body::Collect { round: self.round });
         }
     }
 
     /// Queues the chunks whose versions differ, among those the peer listed and the primary's above its watermark.
     fn compare(&mut self, own: &HashMap<ChunkId, Option<Version>>) {
-        let theirs = std::mem::take(&mut self.theirs);
+        let theirs = std::mem::take(&mut self.versions);
         for (chunk, version) in &theirs {
             // If the primary did not list it, it is absent or at or below every watermark, so the versions differ.
             if version.is_none() || own.get(chunk).copied().flatten() != *version {
@@ -304,15 +308,15 @@ impl Peer {
         self.to_fix.sort_unstable();
     }
 
-    fn fix_next<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
+    fn fix_next<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         while self.fixing.len() < SYNC_PARALLEL
             && let Some(chunk) = self.to_fix.pop()
         {
             self.fixing.insert(chunk, true);
             base.send(cx, self.member, Body::SumsRequest { round: self.round, chunk, tree: base.tree_of(chunk) });
         }
-        if self.fixing.is_empty() && self.stage == Stage::Fixing {
-            self.stage = Stage::Opening;
+        if self.fixing.is_empty() && self.stage == PeerStage::Fixing {
+            self.stage = PeerStage::Opening;
             let operations = base.operations.snapshot();
             base.send(cx, self.member, Body::Open { round: self.round, last: base.last, operations });
         }

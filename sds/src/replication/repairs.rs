@@ -15,15 +15,15 @@ use std::{
 use pflex_proto::ids::{ChunkId, LayerId, Member, Version};
 use pflex_proto::tree::Tree;
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
 use super::event::ClientWrite;
-use super::holds::Reason;
-use super::limits::BACKUP_SILENT;
+use super::holds::LockReason;
+use super::limits::SECONDARY_TIMEOUT;
 use super::message::Body;
 use super::planted::Bug;
 use super::primary::Primary;
-use super::types::{Extent, LayerBlock, Living, Refusal, RequestId, Round, Time};
+use super::types::{Extent, LayerBlock, LiveLayer, PgRejection, RequestId, Round, Time};
 
 /// Chunks that are being repaired.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub(super) struct Repairs {
 
 /// The requester of a repair.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Wanted {
+pub(super) enum Requester {
     /// A client read. It stays in `Reads`, whose limit also bounds these.
     Read(RequestId),
     /// An unaligned write that needs its edge blocks and waits in the chunk lock.
@@ -46,34 +46,34 @@ pub(super) enum Wanted {
 
 /// Whether another replica can supply blocks that the primary cannot read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Elsewhere {
+pub(super) enum RepairSource {
     /// A secondary can be asked.
-    Ask,
+    Available,
     /// Secondaries may have the blocks, but cannot be asked at the moment.
-    Later,
+    Unreachable,
     /// There is no other in-sync replica.
     Nowhere,
 }
 
 /// The result of a repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Repaired {
+pub(super) enum RepairResult {
     /// No repair was attempted.
-    No,
+    NotTried,
     /// Every unreadable block was repaired.
-    Whole,
+    Complete,
     /// A block is still missing, but a replica that did not reply may have it.
-    InPart,
+    Partial,
     /// No in-sync replica has one of the blocks.
     Lost,
 }
 
-impl Repaired {
+impl RepairResult {
     /// Returns the error for a read that fails after this repair result.
-    pub(super) const fn refusal(self) -> Refusal {
+    pub(super) const fn refusal(self) -> PgRejection {
         match self {
-            Self::Lost => Refusal::Unreadable,
-            Self::No | Self::Whole | Self::InPart => Refusal::Unrepaired,
+            Self::Lost => PgRejection::Unreadable,
+            Self::NotTried | Self::Complete | Self::Partial => PgRejection::Unrepaired,
         }
     }
 }
@@ -84,34 +84,34 @@ struct Repair {
     extent: Extent,
     reads: Vec<RequestId>,
     joiner: Option<Round>,
-    stage: Stage,
+    stage: RepairStage,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum RepairStage {
     /// Waiting for the chunk lock and for in-flight writes to commit.
     Waiting,
     /// The local store is finding the unreadable blocks.
     Finding(Round, Option<Arc<Tree>>),
-    Asking(Asking),
+    Fetching(BlockFetch),
 }
 
 #[derive(Debug)]
-struct Asking {
+struct BlockFetch {
     version: Version,
     /// Blocks left to repair; the first is being fetched.
     blocks: VecDeque<LayerBlock>,
     /// The layer tree that all replicas use for these blocks.
     tree: Option<Arc<Tree>>,
-    asked: Option<(Member, Time)>,
+    pending: Option<(Member, Time)>,
     /// Secondaries not yet asked for the first block.
     untried: Vec<Member>,
     /// Secondaries that may be asked. One that times out is removed.
-    copies: Vec<Member>,
+    candidates: Vec<Member>,
     /// A secondary was unreachable or did not reply.
-    unheard: bool,
+    had_no_reply: bool,
     /// The result for the blocks tried so far.
-    repaired: Repaired,
+    repaired: RepairResult,
 }
 
 impl Repairs {
@@ -119,18 +119,18 @@ impl Repairs {
         self.chunks.clear();
     }
 
-    fn asking(&mut self, chunk: ChunkId) -> Option<&mut Asking> {
+    fn fetch_mut(&mut self, chunk: ChunkId) -> Option<&mut BlockFetch> {
         match &mut self.chunks.get_mut(&chunk)?.stage {
-            Stage::Asking(asking) => Some(asking),
-            Stage::Waiting | Stage::Finding(..) => None,
+            RepairStage::Fetching(fetch) => Some(fetch),
+            RepairStage::Waiting | RepairStage::Finding(..) => None,
         }
     }
 
     /// Returns the chunks whose outstanding fetch matches `owes`, which gets the secondary and the request time.
-    fn owed_by(&self, owes: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
+    fn pending_fetches(&self, owes: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
         let owed = |repair: &Repair| match &repair.stage {
-            Stage::Asking(asking) => asking.asked.is_some_and(|(member, since)| owes(member, since)),
-            Stage::Waiting | Stage::Finding(..) => false,
+            RepairStage::Fetching(fetch) => fetch.pending.is_some_and(|(member, since)| owes(member, since)),
+            RepairStage::Waiting | RepairStage::Finding(..) => false,
         };
         self.chunks.iter().filter(|(_, repair)| owed(repair)).map(|(chunk, _)| *chunk).collect()
     }
@@ -138,78 +138,78 @@ impl Repairs {
 
 impl<D: Clone> Primary<D> {
     /// Returns whether a secondary can supply unreadable blocks.
-    pub(super) fn elsewhere(&self, base: &Base<D>) -> Elsewhere {
-        let is_there = self.backups.iter().any(|backup| base.is_connected(backup.member));
+    pub(super) fn repair_source(&self, base: &ReplicaState<D>) -> RepairSource {
+        let is_there = self.secondaries.iter().any(|secondary| base.is_connected(secondary.member));
         match () {
-            () if self.backups.is_empty() => Elsewhere::Nowhere,
-            () if is_there && self.is_serving() && !base.failed => Elsewhere::Ask,
-            () => Elsewhere::Later,
+            () if self.secondaries.is_empty() => RepairSource::Nowhere,
+            () if is_there && self.is_serving() && !base.failed => RepairSource::Available,
+            () => RepairSource::Unreachable,
         }
     }
 
     /// Requests the repair of an unreadable extent. A running repair is not extended; the requester retries after it.
     pub(super) fn repair(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         chunk: ChunkId,
         extent: Extent,
-        wanted: Wanted,
+        wanted: Requester,
     ) {
         let extent = extent.whole_blocks();
-        let fresh = Repair { extent, reads: Vec::new(), joiner: None, stage: Stage::Waiting };
+        let fresh = Repair { extent, reads: Vec::new(), joiner: None, stage: RepairStage::Waiting };
         let repair = self.repairs.chunks.entry(chunk).or_insert(fresh);
-        if matches!(repair.stage, Stage::Waiting) {
-            repair.extent = repair.extent.joined(extent);
+        if matches!(repair.stage, RepairStage::Waiting) {
+            repair.extent = repair.extent.span(extent);
         }
         match wanted {
-            Wanted::Read(request) => repair.reads.push(request),
-            Wanted::Merge | Wanted::Scrub => {}
-            Wanted::Joiner(round) => repair.joiner = Some(round),
+            Requester::Read(request) => repair.reads.push(request),
+            Requester::Merge | Requester::Scrub => {}
+            Requester::Joiner(round) => repair.joiner = Some(round),
         }
         self.start_repair(base, cx, chunk);
     }
 
     /// Relocks a newly unlocked chunk for a repair that is waiting or was running under the previous lock.
-    pub(super) fn hold_for_repair(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
-        if self.repairs.chunks.contains_key(&chunk) && !base.planted.is(Bug::RepairFromOtherVersion) {
-            self.holds.hold(chunk, Reason::Repairing(None));
+    pub(super) fn lock_for_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        if self.repairs.chunks.contains_key(&chunk) && !base.injected.is(Bug::RepairFromOtherVersion) {
+            self.locks.lock(chunk, LockReason::Repairing(None));
             self.start_repair(base, cx, chunk);
         }
     }
 
     /// Starts the repairs that were waiting for writes to commit.
-    pub(super) fn start_repairs(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        let waits = |repair: &Repair| matches!(repair.stage, Stage::Waiting);
+    pub(super) fn start_repairs(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let waits = |repair: &Repair| matches!(repair.stage, RepairStage::Waiting);
         let waiting = self.repairs.chunks.iter().filter(|(_, repair)| waits(repair)).map(|(chunk, _)| *chunk);
         for chunk in waiting.collect::<Vec<_>>() {
             self.start_repair(base, cx, chunk);
         }
     }
 
-    fn start_repair(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+    fn start_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
         let Some(repair) = self.repairs.chunks.get_mut(&chunk) else { return };
-        if !matches!(repair.stage, Stage::Waiting) {
+        if !matches!(repair.stage, RepairStage::Waiting) {
             return;
         }
-        if !base.planted.is(Bug::RepairFromOtherVersion) {
-            if !self.holds.is_held(chunk) {
-                self.holds.hold(chunk, Reason::Repairing(None));
+        if !base.injected.is(Bug::RepairFromOtherVersion) {
+            if !self.locks.is_locked(chunk) {
+                self.locks.lock(chunk, LockReason::Repairing(None));
             }
-            if !self.holds.stands_still(chunk) || self.flight.has(chunk) {
+            if !self.locks.is_quiesced(chunk) || self.window.has_write_to(chunk) {
                 return;
             }
         }
         let round = base.next_round();
         let tree = base.tree_of(chunk);
-        repair.stage = Stage::Finding(round, tree.clone());
+        repair.stage = RepairStage::Finding(round, tree.clone());
         cx.emit(Effect::FindUnreadable { round, chunk, tree, extent: repair.extent });
     }
 
     /// Starts fetching the unreadable blocks that the local store found.
     pub(super) fn on_found(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         (round, chunk): (Round, ChunkId),
         version: Option<Version>,
@@ -217,131 +217,136 @@ impl<D: Clone> Primary<D> {
     ) {
         let Some(repair) = self.repairs.chunks.get_mut(&chunk) else { return };
         let tree = match &mut repair.stage {
-            Stage::Finding(asked, tree) if *asked == round => tree.take(),
-            Stage::Waiting | Stage::Finding(..) | Stage::Asking(_) => return,
+            RepairStage::Finding(asked, tree) if *asked == round => tree.take(),
+            RepairStage::Waiting | RepairStage::Finding(..) | RepairStage::Fetching(_) => return,
         };
         // Without a version, no other replica can have matching content.
-        let Some(version) = version else { return self.end_repair(base, cx, chunk, Repaired::Lost) };
-        let copies: Vec<Member> = self.backups.iter().map(|backup| backup.member).collect();
-        let untried = copies.clone();
-        repair.stage = Stage::Asking(Asking {
+        let Some(version) = version else { return self.end_repair(base, cx, chunk, RepairResult::Lost) };
+        let candidates: Vec<Member> = self.secondaries.iter().map(|secondary| secondary.member).collect();
+        let untried = candidates.clone();
+        repair.stage = RepairStage::Fetching(BlockFetch {
             version,
             blocks: blocks.into(),
             tree,
-            asked: None,
+            pending: None,
             untried,
-            copies,
-            unheard: false,
-            repaired: Repaired::Whole,
+            candidates,
+            had_no_reply: false,
+            repaired: RepairResult::Complete,
         });
-        self.ask_for_block(base, cx, chunk);
+        self.fetch_block(base, cx, chunk);
     }
 
     /// Asks the next secondary for the first remaining block, or ends the repair.
-    fn ask_for_block(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
-        while let Some(asking) = self.repairs.asking(chunk) {
-            asking.asked = None;
-            let Some(block) = asking.blocks.front().copied() else {
-                let repaired = asking.repaired;
+    fn fetch_block(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        while let Some(fetch) = self.repairs.fetch_mut(chunk) {
+            fetch.pending = None;
+            let Some(block) = fetch.blocks.front().copied() else {
+                let repaired = fetch.repaired;
                 return self.end_repair(base, cx, chunk, repaired);
             };
-            let (extent, of) = (Extent::block(block.block), Living { layer: block.layer, tree: asking.tree.clone() });
-            let Some(member) = asking.untried.pop() else {
-                asking.blocks.pop_front();
-                asking.untried = asking.copies.clone();
+            let (extent, of) = (Extent::block(block.block), LiveLayer { layer: block.layer, tree: fetch.tree.clone() });
+            let Some(member) = fetch.untried.pop() else {
+                fetch.blocks.pop_front();
+                fetch.untried = fetch.candidates.clone();
                 // If the tree has changed, a replica that merged since may have the block in another layer.
-                if asking.unheard || base.tree_of(chunk) != asking.tree {
-                    asking.repaired = Repaired::InPart;
+                if fetch.had_no_reply || base.tree_of(chunk) != fetch.tree {
+                    fetch.repaired = RepairResult::Partial;
                 } else {
-                    asking.repaired = Repaired::Lost;
+                    fetch.repaired = RepairResult::Lost;
                     cx.emit(Effect::Unreadable { chunk, extent });
                 }
                 continue;
             };
-            let backup = self.backups.iter().find(|backup| backup.member == member);
-            if let Some(backup) = backup.filter(|_| base.is_connected(member)) {
-                asking.asked = Some((member, cx.now));
-                return base.send(cx, member, Body::FetchBlocks { round: backup.round, chunk, of, extent });
+            let secondary = self.secondaries.iter().find(|secondary| secondary.member == member);
+            if let Some(secondary) = secondary.filter(|_| base.is_connected(member)) {
+                fetch.pending = Some((member, cx.now));
+                return base.send(
+                    cx,
+                    member,
+                    Body::FetchBlocks { round: secondary.round, chunk, live_layer: of, extent },
+                );
             }
-            asking.unheard = !base.planted.is(Bug::SilenceIsLoss);
+            fetch.had_no_reply = !base.injected.is(Bug::TimeoutIsLoss);
         }
     }
 
     /// Handles a secondary's reply to `FetchBlocks`. The caller has checked the round.
     pub(super) fn on_blocks(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         from: Member,
         (chunk, layer, extent): (ChunkId, LayerId, Extent),
         version: Option<Version>,
         data: Option<D>,
     ) {
-        let Some(asking) = self.repairs.asking(chunk) else { return };
-        let asked = asking.asked.is_some_and(|(member, _)| base.same(member, from));
-        let first = asking.blocks.front().map(|at| (at.layer, Extent::block(at.block)));
+        let Some(fetch) = self.repairs.fetch_mut(chunk) else { return };
+        let asked = fetch.pending.is_some_and(|(member, _)| base.is_same(member, from));
+        let first = fetch.blocks.front().map(|at| (at.layer, Extent::block(at.block)));
         if !asked || first != Some((layer, extent)) {
             return;
         }
-        let equal = version == Some(asking.version) || base.planted.is(Bug::RepairFromOtherVersion);
+        let equal = version == Some(fetch.version) || base.injected.is(Bug::RepairFromOtherVersion);
         // The chunk is locked, and the secondary had its last write before this request. An older version is thus a
         // late reply to an earlier repair, which a write ended, and says nothing about the current content.
-        if !equal && version.is_some_and(|version| version < asking.version) {
+        if !equal && version.is_some_and(|version| version < fetch.version) {
             return;
         }
         if let Some(data) = data.filter(|_| equal) {
-            asking.blocks.pop_front();
-            asking.untried = asking.copies.clone();
-            let (version, of) = (asking.version, Living { layer, tree: asking.tree.clone() });
+            fetch.blocks.pop_front();
+            fetch.untried = fetch.candidates.clone();
+            let (version, of) = (fetch.version, LiveLayer { layer, tree: fetch.tree.clone() });
             let ticket = base.ticket();
-            cx.emit(Effect::Repair { ticket, chunk, of, version, extent, data });
+            cx.emit(Effect::Repair { ticket, chunk, live_layer: of, version, extent, data });
         }
-        self.ask_for_block(base, cx, chunk);
+        self.fetch_block(base, cx, chunk);
     }
 
     /// Moves on from secondaries that timed out; they are not asked again in this repair.
-    pub(super) fn repairs_on_tick(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn repairs_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let now = cx.now;
-        let late = self.repairs.owed_by(|_, since| now.since(since) > BACKUP_SILENT);
-        self.ask_others(base, cx, late);
+        let late = self.repairs.pending_fetches(|_, since| now.since(since) > SECONDARY_TIMEOUT);
+        self.fetch_from_others(base, cx, late);
     }
 
     /// Moves on from a secondary whose connection broke.
-    pub(super) fn repairs_without(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) {
-        let owed = self.repairs.owed_by(|asked, _| asked == member);
-        self.ask_others(base, cx, owed);
+    pub(super) fn repairs_on_disconnect(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        let owed = self.repairs.pending_fetches(|asked, _| asked == member);
+        self.fetch_from_others(base, cx, owed);
     }
 
-    fn ask_others(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunks: Vec<ChunkId>) {
+    fn fetch_from_others(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunks: Vec<ChunkId>) {
         for chunk in chunks {
-            if let Some(asking) = self.repairs.asking(chunk)
-                && let Some((silent, _)) = asking.asked
+            if let Some(fetch) = self.repairs.fetch_mut(chunk)
+                && let Some((silent, _)) = fetch.pending
             {
-                asking.copies.retain(|copy| *copy != silent);
-                asking.unheard = !base.planted.is(Bug::SilenceIsLoss);
+                fetch.candidates.retain(|replica| *replica != silent);
+                fetch.had_no_reply = !base.injected.is(Bug::TimeoutIsLoss);
             }
-            self.ask_for_block(base, cx, chunk);
+            self.fetch_block(base, cx, chunk);
         }
     }
 
     /// Ends a repair and retries the requests that needed its blocks.
-    fn end_repair(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, repaired: Repaired) {
+    fn end_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, repaired: RepairResult) {
         let Some(repair) = self.repairs.chunks.remove(&chunk) else { return };
         let what = repair.extent;
-        let done = |wanted: Extent| if what.joined(wanted.whole_blocks()) == what { repaired } else { Repaired::No };
+        let done =
+            |wanted: Extent| if what.span(wanted.whole_blocks()) == what { repaired } else { RepairResult::NotTried };
         for request in repair.reads {
-            if let Some((chunk, view, extent)) = self.reads.again(request, done) {
+            if let Some((chunk, view, extent)) = self.reads.retry(request, done) {
                 cx.emit(Effect::Read { request, chunk, view, extent });
             }
         }
-        if let Some((join, round)) = self.join.as_mut().zip(repair.joiner) {
+        if let Some((join, round)) = self.resync.as_mut().zip(repair.joiner) {
             join.compare_again(base, cx, round, chunk);
         }
-        if let Some((write, data)) = self.holds.merge_again(chunk, done) {
+        if let Some((write, data)) = self.locks.resume_merge(chunk, done) {
             let ClientWrite { request, extent, head, .. } = write;
             cx.emit(Effect::Merge { request, chunk, view: head.view, extent, data });
-        } else if self.holds.is_held_for_repair(chunk) {
-            self.release(base, cx, chunk, false);
+        } else if self.locks.is_locked_for_repair(chunk) {
+            self.unlock(base, cx, chunk, false);
         }
         self.scrub_repaired(base, cx, chunk);
     }

@@ -8,26 +8,26 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ChunkId, Member};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::message::Body;
 use super::planted::Bug;
 use super::primary::Primary;
 
 /// The chunks with outstanding reservations.
 #[derive(Debug, Default)]
-pub(super) struct Reservations {
+pub(super) struct ChunkReservations {
     /// The secondaries whose reply is outstanding, once per request. `Unreserve` must wait for these replies, or it
     /// would release a reservation that an in-flight reply reports as granted.
-    asked: BTreeMap<ChunkId, Vec<Member>>,
+    pending: BTreeMap<ChunkId, Vec<Member>>,
 }
 
-impl Reservations {
-    pub(super) fn ask(&mut self, chunk: ChunkId, member: Member) {
-        self.asked.entry(chunk).or_default().push(member);
+impl ChunkReservations {
+    pub(super) fn on_request(&mut self, chunk: ChunkId, member: Member) {
+        self.pending.entry(chunk).or_default().push(member);
     }
 
-    pub(super) fn answered(&mut self, chunk: ChunkId, member: Member) {
-        if let Some(owing) = self.asked.get_mut(&chunk)
+    pub(super) fn on_reply(&mut self, chunk: ChunkId, member: Member) {
+        if let Some(owing) = self.pending.get_mut(&chunk)
             && let Some(place) = owing.iter().position(|owes| *owes == member)
         {
             owing.swap_remove(place);
@@ -36,30 +36,30 @@ impl Reservations {
 
     /// Stops waiting for replies from a disconnected secondary.
     pub(super) fn disconnected(&mut self, member: Member) {
-        self.asked.values_mut().for_each(|owing| owing.retain(|owes| *owes != member));
+        self.pending.values_mut().for_each(|owing| owing.retain(|owes| *owes != member));
     }
 
     /// Stops tracking `chunk`, whose reservation was consumed or released.
-    pub(super) fn used(&mut self, chunk: ChunkId) {
-        self.asked.remove(&chunk);
+    pub(super) fn remove(&mut self, chunk: ChunkId) {
+        self.pending.remove(&chunk);
     }
 }
 
 impl<D: Clone> Primary<D> {
     /// Releases the reservations of unlocked chunks. Every unordered write waits in a chunk lock, so none needs them.
-    pub(super) fn release_unused(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn release_unused(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         // An `Unreserve` for a disconnected secondary would be lost and never resent.
-        let all_hear = self.backups.iter().all(|backup| base.is_connected(backup.member));
-        if !all_hear || base.planted.is(Bug::KeepReservations) {
+        let all_hear = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
+        if !all_hear || base.injected.is(Bug::KeepReservations) {
             return;
         }
         let unused = |(chunk, owing): (&ChunkId, &Vec<Member>)| {
-            (owing.is_empty() && !self.holds.is_held(*chunk)).then_some(*chunk)
+            (owing.is_empty() && !self.locks.is_locked(*chunk)).then_some(*chunk)
         };
-        for chunk in self.reservations.asked.iter().filter_map(unused).collect::<Vec<_>>() {
-            self.reservations.used(chunk);
-            for backup in &self.backups {
-                base.send(cx, backup.member, Body::Unreserve { round: backup.round, chunk });
+        for chunk in self.chunk_reservations.pending.iter().filter_map(unused).collect::<Vec<_>>() {
+            self.chunk_reservations.remove(chunk);
+            for secondary in &self.secondaries {
+                base.send(cx, secondary.member, Body::Unreserve { round: secondary.round, chunk });
             }
         }
     }

@@ -12,97 +12,103 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{Member, Sequence};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
 use super::event::ClientWrite;
 use super::layering::blocks;
-use super::limits::MAX_HELD;
+use super::limits::MAX_QUEUED;
 use super::message::Body;
 use super::planted::Bug;
 use super::primary::Primary;
-use super::types::{Refusal, RequestId};
+use super::types::{PgRejection, RequestId};
 
 /// The id of a block reservation. Increases within one incarnation of the primary's device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Ask(pub u64);
+pub struct ReservationId(pub u64);
 
 /// The block reservations on this replica, in any role.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Promises {
-    of: BTreeMap<Ask, Promise>,
+pub(super) struct ReservedBlocks {
+    by_id: BTreeMap<ReservationId, Reservation>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Promise {
+struct Reservation {
     blocks: u32,
-    stage: Stage,
+    stage: ReservationState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum ReservationState {
     /// The store's reply is pending.
-    Asked,
-    Given,
+    Requested,
+    Granted,
     /// The store's reply is pending, but the reservation is not needed any more.
-    Unwanted,
+    Cancelled,
 }
 
-impl Promises {
+impl ReservedBlocks {
     /// Registers a request. Returns `true` if it is new and must go to the store; a duplicate changes nothing.
-    fn asked(&mut self, ask: Ask, blocks: u32) -> bool {
-        let is_new = !self.of.contains_key(&ask);
-        self.of.entry(ask).or_insert(Promise { blocks, stage: Stage::Asked });
+    fn register(&mut self, reservation: ReservationId, blocks: u32) -> bool {
+        let is_new = !self.by_id.contains_key(&reservation);
+        self.by_id.entry(reservation).or_insert(Reservation { blocks, stage: ReservationState::Requested });
         is_new
     }
 
-    fn is_given(&self, ask: Ask) -> bool {
-        self.of.get(&ask).is_some_and(|promise| promise.stage == Stage::Given)
+    fn is_granted(&self, reservation: ReservationId) -> bool {
+        self.by_id.get(&reservation).is_some_and(|entry| entry.stage == ReservationState::Granted)
     }
 
     /// Records the store's reply. Returns whether a requester still waits for it, and the blocks to release, if any.
-    fn answered(&mut self, ask: Ask, granted: bool) -> (bool, Option<u32>) {
-        let Some(promise) = self.of.get_mut(&ask) else { return (false, None) };
-        let Promise { blocks, stage } = *promise;
-        promise.stage = Stage::Given;
-        if stage == Stage::Unwanted || !granted {
-            self.of.remove(&ask);
+    fn on_reply(&mut self, reservation: ReservationId, granted: bool) -> (bool, Option<u32>) {
+        let Some(entry) = self.by_id.get_mut(&reservation) else { return (false, None) };
+        let Reservation { blocks, stage } = *entry;
+        entry.stage = ReservationState::Granted;
+        if stage == ReservationState::Cancelled || !granted {
+            self.by_id.remove(&reservation);
         }
-        (stage == Stage::Asked, (stage == Stage::Unwanted && granted).then_some(blocks))
+        (stage == ReservationState::Requested, (stage == ReservationState::Cancelled && granted).then_some(blocks))
     }
 
     /// Removes the reservation of a write that is being applied, and returns its block count.
-    pub(super) fn take(&mut self, ask: Ask) -> Option<u32> {
-        self.of.remove(&ask).map(|promise| promise.blocks)
+    pub(super) fn consume(&mut self, reservation: ReservationId) -> Option<u32> {
+        self.by_id.remove(&reservation).map(|entry| entry.blocks)
     }
 
     /// Cancels all reservations except `wanted`. Returns the number of blocks to release.
-    fn keep(&mut self, wanted: &[Ask]) -> u32 {
+    fn retain(&mut self, wanted: &[ReservationId]) -> u32 {
         let mut free = 0;
-        self.of.retain(|ask, promise| {
-            let keeps = wanted.contains(ask);
-            if !keeps && promise.stage == Stage::Given {
-                free += promise.blocks;
+        self.by_id.retain(|reservation, entry| {
+            let keeps = wanted.contains(reservation);
+            if !keeps && entry.stage == ReservationState::Granted {
+                free += entry.blocks;
             } else if !keeps {
-                promise.stage = Stage::Unwanted;
+                entry.stage = ReservationState::Cancelled;
             }
-            keeps || promise.stage == Stage::Unwanted
+            keeps || entry.stage == ReservationState::Cancelled
         });
         free
     }
 }
 
-impl<D: Clone> Base<D> {
+impl<D: Clone> ReplicaState<D> {
     /// Requests a reservation from the local store. Returns `true` if it is already granted; no event follows then.
-    pub(super) fn ask_for_blocks(&mut self, cx: &mut Cx<'_, D>, ask: Ask, blocks: u32, spare: bool) -> bool {
-        if self.promises.asked(ask, blocks) {
-            cx.emit(Effect::ReserveBlocks { ask, blocks, spare });
+    pub(super) fn reserve_blocks(
+        &mut self,
+        cx: &mut Cx<'_, D>,
+        reservation: ReservationId,
+        blocks: u32,
+        spare: bool,
+    ) -> bool {
+        if self.reserved_blocks.register(reservation, blocks) {
+            cx.emit(Effect::ReserveBlocks { reservation, blocks, spare });
         }
-        self.promises.is_given(ask)
+        self.reserved_blocks.is_granted(reservation)
     }
 
     /// Handles the local store's reply. Returns whether a requester still waits for it.
-    pub(super) fn blocks_reserved(&mut self, cx: &mut Cx<'_, D>, ask: Ask, granted: bool) -> bool {
-        let (wanted, free) = self.promises.answered(ask, granted);
+    pub(super) fn blocks_reserved(&mut self, cx: &mut Cx<'_, D>, reservation: ReservationId, granted: bool) -> bool {
+        let (wanted, free) = self.reserved_blocks.on_reply(reservation, granted);
         if free.is_some() {
             cx.emit(Effect::ReleaseBlocks { blocks: free });
         }
@@ -110,17 +116,17 @@ impl<D: Clone> Base<D> {
     }
 
     /// Releases all reservations except `wanted`.
-    pub(super) fn keep_blocks(&mut self, cx: &mut Cx<'_, D>, wanted: &[Ask]) {
-        let blocks = self.promises.keep(wanted);
+    pub(super) fn keep_blocks(&mut self, cx: &mut Cx<'_, D>, wanted: &[ReservationId]) {
+        let blocks = self.reserved_blocks.retain(wanted);
         if blocks > 0 {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
         }
     }
 
     /// Releases all block reservations at the end of a role or resync attempt.
-    pub(super) fn end_promises(&mut self, cx: &mut Cx<'_, D>) {
-        if !self.promises.of.is_empty() {
-            self.promises.of.clear();
+    pub(super) fn release_all_blocks(&mut self, cx: &mut Cx<'_, D>) {
+        if !self.reserved_blocks.by_id.is_empty() {
+            self.reserved_blocks.by_id.clear();
             cx.emit(Effect::ReleaseBlocks { blocks: None });
         }
     }
@@ -128,37 +134,41 @@ impl<D: Clone> Base<D> {
 
 /// A primary's writes that wait for block reservations.
 #[derive(Debug)]
-pub(super) struct Rooms<D> {
-    waiting: BTreeMap<Ask, Waiting<D>>,
+pub(super) struct BlockReservations<D> {
+    waiting: BTreeMap<ReservationId, WaitingWrite<D>>,
     /// Reservations that were requested and neither consumed by an ordered write nor released.
-    open: BTreeSet<Ask>,
+    outstanding: BTreeSet<ReservationId>,
     /// Whether any reservation was requested in this epoch.
-    asked: bool,
+    any_requested: bool,
 }
 
 #[derive(Debug)]
-struct Waiting<D> {
+struct WaitingWrite<D> {
     write: ClientWrite<D>,
     /// The replicas that have not replied.
     missing: Vec<Member>,
 }
 
-impl<D> Default for Rooms<D> {
+impl<D> Default for BlockReservations<D> {
     fn default() -> Self {
-        Self { waiting: BTreeMap::new(), open: BTreeSet::new(), asked: false }
+        Self { waiting: BTreeMap::new(), outstanding: BTreeSet::new(), any_requested: false }
     }
 }
 
-impl<D> Rooms<D> {
+impl<D> BlockReservations<D> {
     /// Removes a waiting write, and returns whether it was found (S9, S20).
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
-        let found = self.waiting.iter().find(|(_, waiting)| waiting.write.request == request).map(|(ask, _)| *ask);
-        found.is_some_and(|ask| self.waiting.remove(&ask).is_some())
+        let found = self
+            .waiting
+            .iter()
+            .find(|(_, waiting)| waiting.write.request == request)
+            .map(|(reservation, _)| *reservation);
+        found.is_some_and(|reservation| self.waiting.remove(&reservation).is_some())
     }
 
     /// Stops tracking a reservation whose write has been ordered.
-    pub(super) fn used(&mut self, ask: Ask) {
-        self.open.remove(&ask);
+    pub(super) fn remove(&mut self, reservation: ReservationId) {
+        self.outstanding.remove(&reservation);
     }
 
     pub(super) fn drain(&mut self) -> Vec<RequestId> {
@@ -168,73 +178,92 @@ impl<D> Rooms<D> {
 
 impl<D: Clone> Primary<D> {
     /// Reserves block slots for a write on every replica. The write continues once all have granted them.
-    pub(super) fn ask_for_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
-        if self.rooms.waiting.len() >= MAX_HELD {
-            return cx.refuse(write.request, Refusal::Busy);
+    pub(super) fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
+        if self.block_reservations.waiting.len() >= MAX_QUEUED {
+            return cx.refuse(write.request, PgRejection::Busy);
         }
-        let (ask, needed, spare) = (Ask(base.next_round().0), blocks(write.extent), write.spare);
+        let (reservation, needed, spare) = (ReservationId(base.next_round().0), blocks(write.extent), write.spare);
         let mut missing = vec![base.own];
-        base.ask_for_blocks(cx, ask, needed, spare);
-        for backup in &mut self.backups {
-            backup.owe(cx.now);
-            missing.push(backup.member);
-            base.send(cx, backup.member, Body::ReserveBlocks { round: backup.round, ask, blocks: needed, spare });
+        base.reserve_blocks(cx, reservation, needed, spare);
+        for secondary in &mut self.secondaries {
+            secondary.await_reply(cx.now);
+            missing.push(secondary.member);
+            base.send(
+                cx,
+                secondary.member,
+                Body::ReserveBlocks { round: secondary.round, reservation, blocks: needed, spare },
+            );
         }
-        self.rooms.asked = true;
-        self.rooms.open.insert(ask);
-        self.rooms.waiting.insert(ask, Waiting { write, missing });
+        self.block_reservations.any_requested = true;
+        self.block_reservations.outstanding.insert(reservation);
+        self.block_reservations.waiting.insert(reservation, WaitingWrite { write, missing });
     }
 
     /// Handles a reservation reply from a secondary or from the local store.
-    pub(super) fn on_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, ask: Ask, granted: bool) {
-        let Some(waiting) = self.rooms.waiting.get_mut(&ask) else { return };
-        waiting.missing.retain(|member| !base.same(*member, from));
+    pub(super) fn on_blocks_reserved(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        from: Member,
+        reservation: ReservationId,
+        granted: bool,
+    ) {
+        let Some(waiting) = self.block_reservations.waiting.get_mut(&reservation) else { return };
+        waiting.missing.retain(|member| !base.is_same(*member, from));
         if granted && !waiting.missing.is_empty() {
             return;
         }
-        let Some(Waiting { mut write, .. }) = self.rooms.waiting.remove(&ask) else { return };
+        let Some(WaitingWrite { mut write, .. }) = self.block_reservations.waiting.remove(&reservation) else { return };
         if !granted {
-            return cx.refuse(write.request, Refusal::NoSpace { device: from.device });
+            return cx.refuse(write.request, PgRejection::NoSpace { device: from.device });
         }
         write.creates_chunk = false;
-        write.head.room = Some(ask);
+        write.head.reservation = Some(reservation);
         self.on_write(base, cx, write);
     }
 
     /// Returns the reservations of waiting and in-flight writes.
-    fn wanted_room(&self) -> Vec<Ask> {
-        let in_flight = self.flight.after(Sequence(0)).filter_map(|entry| entry.write.room);
-        self.rooms.waiting.keys().copied().chain(self.holds.rooms()).chain(in_flight).collect()
+    fn needed_reservations(&self) -> Vec<ReservationId> {
+        let in_flight = self.window.after(Sequence(0)).filter_map(|entry| entry.write.reservation);
+        self.block_reservations
+            .waiting
+            .keys()
+            .copied()
+            .chain(self.locks.block_reservations())
+            .chain(in_flight)
+            .collect()
     }
 
     /// Releases the reservations of writes that were abandoned before being ordered. Called on each tick.
-    pub(super) fn give_back_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        let all_hear = self.backups.iter().all(|backup| base.is_connected(backup.member));
-        if self.rooms.open.is_empty() || !all_hear || base.planted.is(Bug::KeepReservations) {
+    pub(super) fn release_unused_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let all_hear = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
+        if self.block_reservations.outstanding.is_empty() || !all_hear || base.injected.is(Bug::KeepReservations) {
             return;
         }
-        let wanted = self.wanted_room();
-        if self.rooms.open.iter().all(|ask| wanted.contains(ask)) {
+        let wanted = self.needed_reservations();
+        if self.block_reservations.outstanding.iter().all(|reservation| wanted.contains(reservation)) {
             return;
         }
-        self.rooms.open.retain(|ask| wanted.contains(ask));
+        self.block_reservations.outstanding.retain(|reservation| wanted.contains(reservation));
         base.keep_blocks(cx, &wanted);
-        for backup in &self.backups {
-            base.send(cx, backup.member, Body::KeepBlocks { round: backup.round, wanted: wanted.clone() });
+        for secondary in &self.secondaries {
+            base.send(cx, secondary.member, Body::KeepBlocks { round: secondary.round, wanted: wanted.clone() });
         }
     }
 
     /// Resends `KeepBlocks` and the pending requests after a reconnect, because they may have been lost.
-    pub(super) fn ask_again_for_room(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, member: Member) {
-        let Some(backup) = self.backups.iter().find(|backup| backup.member == member) else { return };
-        let round = backup.round;
-        if !self.rooms.asked {
+    pub(super) fn resend_block_reservations(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) else { return };
+        let round = secondary.round;
+        if !self.block_reservations.any_requested {
             return;
         }
-        base.send(cx, member, Body::KeepBlocks { round, wanted: self.wanted_room() });
-        for (ask, waiting) in self.rooms.waiting.iter().filter(|(_, waiting)| waiting.missing.contains(&member)) {
+        base.send(cx, member, Body::KeepBlocks { round, wanted: self.needed_reservations() });
+        for (reservation, waiting) in
+            self.block_reservations.waiting.iter().filter(|(_, waiting)| waiting.missing.contains(&member))
+        {
             let (blocks, spare) = (blocks(waiting.write.extent), waiting.write.spare);
-            base.send(cx, member, Body::ReserveBlocks { round, ask: *ask, blocks, spare });
+            base.send(cx, member, Body::ReserveBlocks { round, reservation: *reservation, blocks, spare });
         }
     }
 }

@@ -17,16 +17,16 @@ use std::{collections::BTreeSet, sync::Arc};
 use pflex_proto::ids::{ChunkId, Member, Version};
 use pflex_proto::tree::Tree;
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
-use super::holds::Reason;
-use super::limits::{BACKUP_SILENT, SCRUB_PATIENCE};
+use super::holds::LockReason;
+use super::limits::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT};
 use super::message::Body;
 use super::planted::Bug;
 use super::primary::Primary;
-use super::repairs::Wanted;
+use super::repairs::Requester;
 use super::types::{
-    ChunkImage, Extent, LayerBlock, Living, Round, ScrubFindings, ScrubOutcome, Sums, Time, VerifiedChunk,
+    ChunkDelta, Extent, LayerBlock, LiveLayer, Round, ScrubFindings, ScrubOutcome, Sums, Time, VerifiedChunk,
 };
 
 /// The scrub of one chunk. Each PG scrubs one chunk at a time.
@@ -50,11 +50,11 @@ pub(super) struct Scrub {
     /// The last delta was partial, so its receiver still differs.
     more: bool,
     version: Option<Version>,
-    stage: Stage,
+    stage: ScrubStage,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum ScrubStage {
     Verifying {
         own: Option<VerifiedChunk>,
         others: Vec<(Member, Option<VerifiedChunk>)>,
@@ -62,7 +62,7 @@ enum Stage {
     /// Repairing the blocks that the primary cannot read.
     Repairing,
     /// Overwriting the last secondary in `differing`. The chunk is locked.
-    Mending {
+    Fixing {
         since: Time,
     },
     /// Reading the blocks that secondaries cannot read.
@@ -73,21 +73,21 @@ enum Stage {
 
 impl<D: Clone> Primary<D> {
     /// Starts scrubbing a chunk. `Effect::Scrubbed` reports the result.
-    pub(super) fn on_scrub(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, confirmed: bool) {
-        let reachable = self.backups.iter().all(|backup| base.is_connected(backup.member));
-        if !self.is_serving() || base.failed || self.scrub.is_some() || self.join.is_some() || !reachable {
+    pub(super) fn on_scrub(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, confirmed: bool) {
+        let reachable = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
+        if !self.is_serving() || base.failed || self.scrub.is_some() || self.resync.is_some() || !reachable {
             return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Interrupted });
         }
-        if self.flight.has(chunk) || self.holds.is_held(chunk) {
+        if self.window.has_write_to(chunk) || self.locks.is_locked(chunk) {
             return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Busy });
         }
         let (round, tree) = (base.next_round(), base.tree_of(chunk));
         cx.emit(Effect::Verify { round, chunk, tree: tree.clone() });
-        for backup in &self.backups {
-            let (of, tree) = (backup.round, tree.clone());
-            base.send(cx, backup.member, Body::Verify { round: of, scrub: round, chunk, tree });
+        for secondary in &self.secondaries {
+            let (of, tree) = (secondary.round, tree.clone());
+            base.send(cx, secondary.member, Body::Verify { round: of, scrub: round, chunk, tree });
         }
-        let others = self.backups.iter().map(|backup| (backup.member, None)).collect();
+        let others = self.secondaries.iter().map(|secondary| (secondary.member, None)).collect();
         self.scrub = Some(Scrub {
             chunk,
             tree,
@@ -100,7 +100,7 @@ impl<D: Clone> Primary<D> {
             differing: Vec::new(),
             more: false,
             version: None,
-            stage: Stage::Verifying { own: None, others },
+            stage: ScrubStage::Verifying { own: None, others },
         });
     }
 
@@ -114,7 +114,7 @@ impl<D: Clone> Primary<D> {
     /// Records one replica's verification result. `from` is `None` for the primary's own.
     pub(super) fn on_verified(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         from: Option<Member>,
         (round, chunk): (Round, ChunkId),
@@ -123,11 +123,11 @@ impl<D: Clone> Primary<D> {
         // Ignore results of an earlier scrub of this chunk, which may have changed on one replica since.
         let of_it = |scrub: &&mut Scrub| (scrub.chunk, scrub.round) == (chunk, round);
         let Some(scrub) = self.scrub.as_mut().filter(of_it) else { return };
-        let Stage::Verifying { own, others } = &mut scrub.stage else { return };
+        let ScrubStage::Verifying { own, others } = &mut scrub.stage else { return };
         match from {
             None => *own = Some(verified),
             Some(member) => {
-                if let Some((_, theirs)) = others.iter_mut().find(|(of, _)| base.same(*of, member)) {
+                if let Some((_, theirs)) = others.iter_mut().find(|(of, _)| base.is_same(*of, member)) {
                     *theirs = Some(verified);
                 }
             }
@@ -137,22 +137,22 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    fn compare(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        let standing = base.planted.is(Bug::MendWhileWritten);
+    fn compare(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let standing = base.injected.is(Bug::FixWithoutLock);
         let Some(scrub) = &mut self.scrub else { return };
-        let Stage::Verifying { own: Some(own), others } = &scrub.stage else { return };
+        let ScrubStage::Verifying { own: Some(own), others } = &scrub.stage else { return };
         if (scrub.touched && !standing) || own.version.is_none() {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
         scrub.version = own.version;
-        scrub.found.bad_here = own.bad.len();
+        scrub.found.bad_on_primary = own.bad.len();
         for (member, theirs) in others.iter().filter_map(|(member, theirs)| Some((*member, theirs.as_ref()?))) {
             scrub.bad.extend(theirs.bad.iter().map(|block| (member, *block)));
             if theirs.version != own.version || !theirs.sums.has_same_content(&own.sums, scrub.chunk.index) {
                 scrub.differing.push(member);
             }
         }
-        if base.planted.is(Bug::RepairUnverified) {
+        if base.injected.is(Bug::RepairUnverified) {
             let given = others.iter().flat_map(|(member, _)| own.bad.iter().map(|block| (*member, *block)));
             scrub.bad = given.collect();
         }
@@ -160,87 +160,87 @@ impl<D: Clone> Primary<D> {
         if !scrub.differing.is_empty() && base.tree_of(scrub.chunk) != scrub.tree {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
-        (scrub.found.bad_elsewhere, scrub.found.differing) = (scrub.bad.len(), scrub.differing.len());
+        (scrub.found.bad_on_secondaries, scrub.found.differing) = (scrub.bad.len(), scrub.differing.len());
         if !scrub.differing.is_empty() && !scrub.confirmed {
             return self.end_scrub(base, cx, ScrubOutcome::Suspect);
         }
-        let (chunk, bad_here) = (scrub.chunk, !own.bad.is_empty() && !base.planted.is(Bug::RepairUnverified));
-        scrub.stage = Stage::Repairing;
+        let (chunk, bad_here) = (scrub.chunk, !own.bad.is_empty() && !base.injected.is(Bug::RepairUnverified));
+        scrub.stage = ScrubStage::Repairing;
         if bad_here {
-            self.repair(base, cx, chunk, Extent::CHUNK, Wanted::Scrub);
+            self.repair(base, cx, chunk, Extent::CHUNK, Requester::Scrub);
         } else {
-            self.mend_next(base, cx);
+            self.fix_next(base, cx);
         }
     }
 
     /// Continues the scrub after the repair of the primary's blocks, successful or not.
-    pub(super) fn scrub_repaired(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
-        let repairing = |scrub: &Scrub| scrub.chunk == chunk && matches!(scrub.stage, Stage::Repairing);
+    pub(super) fn scrub_repaired(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        let repairing = |scrub: &Scrub| scrub.chunk == chunk && matches!(scrub.stage, ScrubStage::Repairing);
         if self.scrub.as_ref().is_some_and(repairing) {
-            self.mend_next(base, cx);
+            self.fix_next(base, cx);
         }
     }
 
     /// Starts fixing the next differing secondary, or moves to the next stage if there is none.
-    fn mend_next(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    fn fix_next(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &mut self.scrub else { return };
         let chunk = scrub.chunk;
-        let Some(member) = scrub.differing.last().copied() else { return self.supply(base, cx) };
-        let begins = !matches!(scrub.stage, Stage::Mending { .. });
-        if begins && !base.planted.is(Bug::MendWhileWritten) {
-            if self.flight.has(chunk) || self.holds.is_held(chunk) {
+        let Some(member) = scrub.differing.last().copied() else { return self.supply_blocks(base, cx) };
+        let begins = !matches!(scrub.stage, ScrubStage::Fixing { .. });
+        if begins && !base.injected.is(Bug::FixWithoutLock) {
+            if self.window.has_write_to(chunk) || self.locks.is_locked(chunk) {
                 return self.end_scrub(base, cx, ScrubOutcome::Busy);
             }
-            self.holds.hold(chunk, Reason::Mending);
+            self.locks.lock(chunk, LockReason::ScrubFix);
         }
-        scrub.stage = Stage::Mending { since: cx.now };
-        if let Some(backup) = self.backups.iter().find(|backup| backup.member == member) {
+        scrub.stage = ScrubStage::Fixing { since: cx.now };
+        if let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) {
             let tree = scrub.tree.clone();
-            base.send(cx, member, Body::SumsRequest { round: backup.round, chunk, tree });
+            base.send(cx, member, Body::SumsRequest { round: secondary.round, chunk, tree });
         }
     }
 
-    fn mending(&self, chunk: ChunkId) -> Option<(&Scrub, Member)> {
+    fn fixing(&self, chunk: ChunkId) -> Option<(&Scrub, Member)> {
         let scrub = self.scrub.as_ref().filter(|scrub| scrub.chunk == chunk)?;
-        matches!(scrub.stage, Stage::Mending { .. }).then_some((scrub, *scrub.differing.last()?))
+        matches!(scrub.stage, ScrubStage::Fixing { .. }).then_some((scrub, *scrub.differing.last()?))
     }
 
     pub(super) fn on_scrub_sums(
         &mut self,
-        base: &Base<D>,
+        base: &ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         from: Member,
         chunk: ChunkId,
         theirs: Sums,
     ) {
-        if let Some((scrub, member)) = self.mending(chunk)
-            && base.same(member, from)
+        if let Some((scrub, member)) = self.fixing(chunk)
+            && base.is_same(member, from)
         {
-            cx.emit(Effect::ReadDifference { round: scrub.round, chunk, theirs });
+            cx.emit(Effect::ReadDelta { round: scrub.round, chunk, theirs });
         }
     }
 
     /// Sends a delta to the differing secondary. Returns `false` if the delta was not read for this scrub.
-    pub(super) fn on_scrub_difference(
+    pub(super) fn on_scrub_delta(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         (round, chunk): (Round, ChunkId),
-        image: Option<&ChunkImage<D>>,
+        image: Option<&ChunkDelta<D>>,
     ) -> bool {
         if self.scrub.as_ref().is_none_or(|scrub| scrub.round != round) {
             return false;
         }
-        let Some((_, member)) = self.mending(chunk) else { return true };
+        let Some((_, member)) = self.fixing(chunk) else { return true };
         let Some(image) = image else {
             // The repair has already reported the unreadable blocks. Leave the secondary unchanged.
             self.end_scrub(base, cx, ScrubOutcome::Interrupted);
             return true;
         };
-        if let Some(backup) = self.backups.iter().find(|backup| backup.member == member) {
-            let (image, operations) = (image.clone(), base.operations.of_chunk(chunk));
+        if let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) {
+            let (image, operations) = (image.clone(), base.operations.entries_for(chunk));
             let more = image.more;
-            base.send(cx, member, Body::Fix { round: backup.round, chunk, image, operations });
+            base.send(cx, member, Body::Fix { round: secondary.round, chunk, image, operations });
             if let Some(scrub) = &mut self.scrub {
                 scrub.more = more;
             }
@@ -248,20 +248,26 @@ impl<D: Clone> Primary<D> {
         true
     }
 
-    pub(super) fn on_scrub_fixed(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, chunk: ChunkId) {
-        let of_it = self.mending(chunk).is_some_and(|(_, member)| base.same(member, from));
+    pub(super) fn on_scrub_fixed(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        from: Member,
+        chunk: ChunkId,
+    ) {
+        let of_it = self.fixing(chunk).is_some_and(|(_, member)| base.is_same(member, from));
         if of_it && let Some(scrub) = &mut self.scrub {
             // A matching version does not mean equal content here, so repeat until the last part is applied.
             if !std::mem::take(&mut scrub.more) {
                 scrub.differing.pop();
             }
-            self.mend_next(base, cx);
+            self.fix_next(base, cx);
         }
     }
 
     /// Reads each block that a secondary cannot read, once.
-    fn supply(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
-        self.end_mending(base, cx);
+    fn supply_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.end_fixing(base, cx);
         let Some(scrub) = &mut self.scrub else { return };
         let left: BTreeSet<LayerBlock> = scrub.bad.iter().map(|(_, block)| *block).collect();
         if left.is_empty() {
@@ -270,34 +276,34 @@ impl<D: Clone> Primary<D> {
         }
         let (round, chunk) = (scrub.round, scrub.chunk);
         for LayerBlock { layer, block } in left.iter().copied() {
-            let of = Living { layer, tree: scrub.tree.clone() };
-            cx.emit(Effect::ReadBlocks { round, chunk, of, extent: Extent::block(block) });
+            let of = LiveLayer { layer, tree: scrub.tree.clone() };
+            cx.emit(Effect::ReadBlocks { round, chunk, live_layer: of, extent: Extent::block(block) });
         }
-        scrub.stage = Stage::Supplying { left };
+        scrub.stage = ScrubStage::Supplying { left };
     }
 
     pub(super) fn on_scrub_read(
         &mut self,
-        base: &mut Base<D>,
+        base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         (round, chunk): (Round, ChunkId),
-        (of, extent): (Living, Extent),
+        (of, extent): (LiveLayer, Extent),
         version: Option<Version>,
         data: Option<D>,
     ) {
         let Some(scrub) = self.scrub.as_mut().filter(|scrub| (scrub.round, scrub.chunk) == (round, chunk)) else {
             return;
         };
-        let Stage::Supplying { left } = &mut scrub.stage else { return };
+        let ScrubStage::Supplying { left } = &mut scrub.stage else { return };
         let asked = |at: &LayerBlock| at.layer == of.layer && Extent::block(at.block) == extent;
         let Some(block) = left.iter().copied().find(asked) else { return };
         left.remove(&block);
         // A newer write may have replaced the bad block; if not, the next scrub finds it again.
         if let Some(data) = data.filter(|_| version == scrub.version) {
             for (member, _) in scrub.bad.iter().filter(|(_, bad)| *bad == block) {
-                if let Some(backup) = self.backups.iter().find(|backup| backup.member == *member) {
-                    let (round, of, data) = (backup.round, of.clone(), Some(data.clone()));
-                    base.send(cx, *member, Body::Blocks { round, chunk, of, extent, version, data });
+                if let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == *member) {
+                    let (round, of, data) = (secondary.round, of.clone(), Some(data.clone()));
+                    base.send(cx, *member, Body::Blocks { round, chunk, live_layer: of, extent, version, data });
                 }
             }
         }
@@ -308,13 +314,13 @@ impl<D: Clone> Primary<D> {
     }
 
     /// Interrupts a scrub that has timed out.
-    pub(super) fn scrub_on_tick(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    pub(super) fn scrub_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &self.scrub else { return };
         let late = match scrub.stage {
             // Client writes are blocked in this stage, so use the short timeout.
-            Stage::Mending { since } => cx.now.since(since) > BACKUP_SILENT,
-            Stage::Verifying { .. } | Stage::Repairing | Stage::Supplying { .. } => {
-                cx.now.since(scrub.since) > SCRUB_PATIENCE
+            ScrubStage::Fixing { since } => cx.now.since(since) > SECONDARY_TIMEOUT,
+            ScrubStage::Verifying { .. } | ScrubStage::Repairing | ScrubStage::Supplying { .. } => {
+                cx.now.since(scrub.since) > SCRUB_TIMEOUT
             }
         };
         if late {
@@ -323,26 +329,26 @@ impl<D: Clone> Primary<D> {
     }
 
     /// Interrupts the scrub when the primary role ends. The caller drops all chunk locks.
-    pub(super) fn give_up_scrub(&mut self, cx: &mut Cx<'_, D>) {
+    pub(super) fn abort_scrub(&mut self, cx: &mut Cx<'_, D>) {
         if let Some(scrub) = self.scrub.take() {
             cx.emit(Effect::Scrubbed { chunk: scrub.chunk, outcome: ScrubOutcome::Interrupted });
         }
     }
 
-    pub(super) fn end_scrub(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, outcome: ScrubOutcome) {
-        self.end_mending(base, cx);
+    pub(super) fn end_scrub(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, outcome: ScrubOutcome) {
+        self.end_fixing(base, cx);
         if let Some(scrub) = self.scrub.take() {
             cx.emit(Effect::Scrubbed { chunk: scrub.chunk, outcome });
         }
     }
 
-    fn end_mending(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
+    fn end_fixing(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &mut self.scrub else { return };
-        if matches!(scrub.stage, Stage::Mending { .. }) {
+        if matches!(scrub.stage, ScrubStage::Fixing { .. }) {
             let chunk = scrub.chunk;
-            scrub.stage = Stage::Repairing;
-            if !base.planted.is(Bug::MendWhileWritten) {
-                self.release(base, cx, chunk, false);
+            scrub.stage = ScrubStage::Repairing;
+            if !base.injected.is(Bug::FixWithoutLock) {
+                self.unlock(base, cx, chunk, false);
             }
         }
     }

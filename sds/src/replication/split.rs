@@ -10,27 +10,27 @@ use std::sync::Arc;
 
 use pflex_proto::ids::{ChunkId, PgId};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::effect::Effect;
-use super::gate::Gate;
+use super::gate::SendGate;
 use super::lease::Leases;
-use super::pg::{Pg, Role, leave};
+use super::pg::{Pg, Role, leave_role};
 use super::planted::Bug;
 use super::primary::Primary;
-use super::rooms::Promises;
+use super::rooms::ReservedBlocks;
 use super::types::{CoreConfig, EffectTicket, Time};
-use super::waits::Waits;
+use super::waits::LeaseWaits;
 
 impl<D: Clone> Pg<D> {
     /// Leaves the current role. The replica orders, answers and stores nothing until the next configuration.
     pub fn pause(&mut self, now: Time, leases: &Leases, out: &mut Vec<Effect<D>>) {
-        if self.base.planted.is(Bug::SortBesideRole) {
+        if self.base.injected.is(Bug::SplitKeepsRole) {
             return;
         }
         let cx = &mut Cx { now, leases, out };
         let role = std::mem::replace(&mut self.role, Role::Outside);
-        if let Some(flight) = leave(role, &mut self.base, cx) {
-            Primary::abandon(flight, &self.base, cx);
+        if let Some(window) = leave_role(role, &mut self.base, cx) {
+            Primary::abandon(window, &self.base, cx);
         }
         self.base.clear_gates();
     }
@@ -39,20 +39,21 @@ impl<D: Clone> Pg<D> {
     /// effects must be durable.
     pub fn split_off(&mut self, into: PgId, goes: impl Fn(ChunkId) -> bool) -> Self {
         let base = &mut self.base;
-        let planted = |bug| base.planted.is(bug);
-        debug_assert!(matches!(self.role, Role::Outside) || planted(Bug::SortBesideRole), "paused");
+        let injected = |bug| base.injected.is(bug);
+        debug_assert!(matches!(self.role, Role::Outside) || injected(Bug::SplitKeepsRole), "paused");
         let mut operations = base.operations.clone();
-        operations.retain_chunks(|chunk| goes(chunk) && !planted(Bug::HalfForgetsOperations));
+        operations.retain_chunks(|chunk| goes(chunk) && !injected(Bug::SplitForgetsOperations));
         let (mut last, mut floor, mut config) = (base.last, base.floor, base.config.clone());
-        if planted(Bug::HalfForgetsOrder) {
+        if injected(Bug::SplitForgetsOrder) {
             (last, floor) = (base.committed, base.committed);
         }
-        if planted(Bug::HalfForgetsGrants) {
+        if injected(Bug::SplitForgetsGrants) {
             config = None;
         }
-        let waits = if planted(Bug::HalfForgetsGrants) { Waits::new(Time(0)) } else { base.waits.clone() };
+        let lease_waits =
+            if injected(Bug::SplitForgetsGrants) { LeaseWaits::new(Time(0)) } else { base.lease_waits.clone() };
         base.operations.retain_chunks(|chunk| !goes(chunk));
-        let half = Base {
+        let child = ReplicaState {
             id: into,
             own: base.own,
             config: config.map(|config| CoreConfig { pg: into, ..config }),
@@ -60,30 +61,30 @@ impl<D: Clone> Pg<D> {
             operations,
             last,
             committed: base.committed,
-            lineage: base.lineage,
+            mark_volatility: base.mark_volatility,
             floor,
             issued: EffectTicket(0),
-            held: EffectTicket(0),
+            applied: EffectTicket(0),
             durable: EffectTicket(0),
-            gate: Gate::default(),
-            held_gate: Gate::default(),
-            waits,
+            durable_gate: SendGate::default(),
+            applied_gate: SendGate::default(),
+            lease_waits,
             failed: base.failed,
             no_space: base.no_space,
-            in_line: base.in_line,
+            caught_up: base.caught_up,
             behind: base.behind,
             jitter: base.jitter,
             last_round: base.last_round,
             trees: Arc::clone(&base.trees),
-            promises: Promises::default(),
-            apart: base.apart,
-            planted: base.planted,
+            reserved_blocks: ReservedBlocks::default(),
+            max_divergence: base.max_divergence,
+            injected: base.injected,
         };
-        Self { base: half, role: Role::Outside, early: None }
+        Self { base: child, role: Role::Outside, early: None }
     }
 
     /// Takes over the early message buffered by a placeholder for this PG, because peers may have split sooner.
-    pub fn hears(&mut self, earlier: Self) {
+    pub fn adopt_early_message(&mut self, earlier: Self) {
         self.early = earlier.early;
     }
 }

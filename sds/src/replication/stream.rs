@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 
 use pflex_proto::ids::{Member, Sequence};
 
-use super::base::{Base, Cx};
+use super::base::{Cx, ReplicaState};
 use super::message::Body;
 use super::types::{OrderedWrite, Round, Time};
 
 /// Tracks what one replica has been sent and has acknowledged.
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct WriteStream {
     pub(super) member: Member,
     /// The round in which the replica was reconciled or began its resync; its messages carry it.
     pub(super) round: Round,
@@ -23,14 +23,14 @@ pub(super) struct Stream {
     /// Since when `volatile` has been waiting without progress.
     volatile_since: Option<Time>,
     /// Since when a reply has been outstanding.
-    owes_since: Option<Time>,
+    awaiting_since: Option<Time>,
     /// Since when the connection has been down.
     down_since: Option<Time>,
     /// The last watermark sent.
-    told: Sequence,
+    sent_watermark: Sequence,
 }
 
-impl Stream {
+impl WriteStream {
     pub(super) fn new(member: Member, round: Round, sent: Sequence) -> Self {
         Self {
             member,
@@ -39,21 +39,21 @@ impl Stream {
             outstanding: VecDeque::new(),
             volatile: VecDeque::new(),
             volatile_since: None,
-            owes_since: None,
+            awaiting_since: None,
             down_since: None,
-            told: Sequence(0),
+            sent_watermark: Sequence(0),
         }
     }
 
-    pub(super) fn send_write<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, write: &OrderedWrite<D>) {
+    pub(super) fn send_write<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, write: &OrderedWrite<D>) {
         let sequence = write.version.sequence;
         self.outstanding.push_back(sequence);
-        self.owes_since.get_or_insert(cx.now);
+        self.awaiting_since.get_or_insert(cx.now);
         if base.is_writeback() {
             self.volatile.push_back(sequence);
             self.volatile_since.get_or_insert(cx.now);
         }
-        self.told = base.committed;
+        self.sent_watermark = base.committed;
         let (round, previous, committed) = (self.round, self.sent, base.committed);
         self.sent = sequence;
         base.send(cx, self.member, Body::Write { round, previous, committed, write: write.clone() });
@@ -64,7 +64,7 @@ impl Stream {
         self.sent = acknowledged;
         self.outstanding.retain(|sequence| *sequence <= acknowledged);
         self.volatile.retain(|sequence| *sequence <= acknowledged);
-        self.owes_since = None;
+        self.awaiting_since = None;
     }
 
     /// Returns the sequence up to which the replica has acknowledged everything sent to it.
@@ -76,7 +76,7 @@ impl Stream {
         while self.outstanding.front().is_some_and(|first| *first <= through) {
             self.outstanding.pop_front();
         }
-        self.answered(now);
+        self.on_reply(now);
     }
 
     /// Records a `Durable` reply, which also acknowledges the writes (S14).
@@ -89,29 +89,29 @@ impl Stream {
     }
 
     /// Starts the reply timer for a request other than a write.
-    pub(super) fn owe(&mut self, now: Time) {
-        self.owes_since.get_or_insert(now);
+    pub(super) fn await_reply(&mut self, now: Time) {
+        self.awaiting_since.get_or_insert(now);
     }
 
     /// Records a reply: restarts the reply timer, or stops it if no write is outstanding.
-    pub(super) fn answered(&mut self, now: Time) {
-        self.owes_since = (!self.outstanding.is_empty()).then_some(now);
+    pub(super) fn on_reply(&mut self, now: Time) {
+        self.awaiting_since = (!self.outstanding.is_empty()).then_some(now);
     }
 
     /// Returns whether the replica has acknowledged everything sent up to `sequence`: as durable, or in a writeback
     /// pool as in memory.
-    pub(super) fn covers(&self, sequence: Sequence) -> bool {
+    pub(super) fn has_acked(&self, sequence: Sequence) -> bool {
         self.outstanding.front().is_none_or(|first| *first > sequence)
     }
 
-    /// Like `covers`, but requires durability in writeback pools too.
-    pub(super) fn covers_durably(&self, sequence: Sequence) -> bool {
-        self.covers(sequence) && self.volatile.front().is_none_or(|first| *first > sequence)
+    /// Like `has_acked`, but requires durability in writeback pools too.
+    pub(super) fn has_durable(&self, sequence: Sequence) -> bool {
+        self.has_acked(sequence) && self.volatile.front().is_none_or(|first| *first > sequence)
     }
 
     /// Returns since when a reply has been outstanding. A replica that makes nothing durable also counts as late.
-    pub(super) fn owes_since(&self) -> Option<Time> {
-        self.owes_since.into_iter().chain(self.volatile_since).min()
+    pub(super) fn awaiting_since(&self) -> Option<Time> {
+        self.awaiting_since.into_iter().chain(self.volatile_since).min()
     }
 
     pub(super) fn down_since(&self) -> Option<Time> {
@@ -124,10 +124,10 @@ impl Stream {
 
     /// Sends the watermark to an idle replica if it has advanced, and returns whether it had. This shortens the next
     /// reconciliation and lets the replica detect that another one has lost committed writes (S26).
-    pub(super) fn tell_watermark<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) -> bool {
-        let is_news = self.told < base.committed;
+    pub(super) fn send_watermark<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) -> bool {
+        let is_news = self.sent_watermark < base.committed;
         if is_news {
-            self.told = base.committed;
+            self.sent_watermark = base.committed;
             base.send(cx, self.member, Body::Committed { round: self.round, through: base.committed });
         }
         is_news

@@ -9,8 +9,8 @@ use pflex_proto::ids::{
 };
 use pflex_proto::tree::Tree;
 
-pub use super::layering::{Fill, Head, LayerBlock, LayerSums, Living, Sums, Trees};
-pub use super::rooms::Ask;
+pub use super::layering::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees};
+pub use super::rooms::ReservationId;
 
 /// Nanoseconds of this device's CLOCK_BOOTTIME. Never compared with another machine's.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -62,7 +62,7 @@ pub struct CoreConfig {
     /// An operator force-promoted the primary while it was out of sync (S12), so its data is authoritative.
     pub forced: bool,
     /// The primary must not serve until the MDM has committed its activation (S11).
-    pub to_activate: bool,
+    pub needs_activation: bool,
 }
 
 impl CoreConfig {
@@ -121,7 +121,7 @@ impl Extent {
 
     /// Returns the smallest extent that contains both extents.
     #[must_use]
-    pub fn joined(self, other: Self) -> Self {
+    pub fn span(self, other: Self) -> Self {
         let end = |extent: Self| extent.offset.saturating_add(extent.length);
         let offset = self.offset.min(other.offset);
         Self { offset, length: end(self).max(end(other)) - offset }
@@ -151,7 +151,7 @@ pub struct OrderedWrite<D> {
     /// Data or zeros.
     pub kind: WriteKind<D>,
     /// The space reservation that every replica holds for this write (L14).
-    pub room: Option<Ask>,
+    pub reservation: Option<ReservationId>,
     /// The client that issued the write (S7).
     pub client: ClientKey,
     /// The operation id, which is the same on every resend (S7).
@@ -192,7 +192,7 @@ pub struct Recovered {
     /// The last persisted watermark. A lower bound: it may be stale, but is never too high.
     pub watermark: Sequence,
     /// The volatility id under which the watermark was persisted, and for which it is valid (S25).
-    pub lineage: VolatilityId,
+    pub mark_volatility: VolatilityId,
     /// The operation table.
     pub operations: OperationSnapshot,
 }
@@ -234,9 +234,9 @@ pub enum ScrubOutcome {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubFindings {
     /// Number of unreadable blocks on the primary.
-    pub bad_here: usize,
+    pub bad_on_primary: usize,
     /// Number of unreadable blocks on secondaries.
-    pub bad_elsewhere: usize,
+    pub bad_on_secondaries: usize,
     /// Number of secondaries that differ from the primary. This violates I4 and is critical.
     pub differing: usize,
 }
@@ -251,12 +251,12 @@ pub struct BlockRun<D> {
     /// The number of blocks.
     pub blocks: u16,
     /// The content of the blocks in that layer.
-    pub fill: Fill<D>,
+    pub content: RunContent<D>,
 }
 
 /// The delta that makes another replica of a chunk equal to the primary's: the version and the differing blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ChunkImage<D> {
+pub struct ChunkDelta<D> {
     /// The primary's version; `None` if the primary has no such chunk, so the receiver deletes its own.
     pub version: Option<Version>,
     /// The layer tree that the runs refer to; `None` if there is only layer 0. The delta is applied under the same
@@ -285,9 +285,9 @@ pub struct Proposal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalReason {
     /// A secondary timed out or disconnected.
-    BackupSilent(Member),
+    SecondaryTimedOut(Member),
     /// A secondary reported that it cannot apply an ordered write (S4).
-    BackupCannotApply(Member),
+    SecondaryCannotApply(Member),
     /// A joiner has finished its resync (S3).
     JoinerSynced(Member),
     /// The primary cannot apply an ordered write and steps down (S4).
@@ -295,7 +295,7 @@ pub enum ProposalReason {
     /// The primary is ready to serve; the membership stays the same (S11). `Event::Activated` reports the commit.
     Activation,
     /// The primary has just restarted, and this in-sync replica has newer writes and should be primary instead (S26).
-    HasMore(Member),
+    HasNewerWrites(Member),
     /// This replica restarted without committed writes (S26). It is removed even if it is the last one, and is not made
     /// primary again.
     LostWrites(Member),
@@ -304,7 +304,7 @@ pub enum ProposalReason {
 /// Why a request was not executed. The client may retry under the same operation id, except after `OldOperation` and
 /// `LostMemory`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum PgRejection {
     /// The request must go to the primary of the current epoch.
     #[error("this replica is not the primary in epoch {epoch}")]
     NotPrimary {
@@ -373,7 +373,7 @@ pub enum Refusal {
     Cancelled,
     /// This replica has failed and is waiting to be replaced (S4).
     #[error("this replica cannot apply writes and has left the placement group")]
-    CopyFailed,
+    ReplicaFailed,
 }
 
 /// The answer to a client request.
@@ -397,12 +397,12 @@ pub enum Outcome<D> {
         data: D,
     },
     /// Not executed in this attempt (but see `OutcomeUnknown`); an earlier attempt of the same operation may have been.
-    Refused(Refusal),
+    Refused(PgRejection),
 }
 
 /// Why the resync of a reachable joiner is stalled. The primary retries with exponential backoff.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum JoinTrouble {
+pub enum ResyncStall {
     /// The primary cannot read a chunk that it should copy.
     Unreadable {
         /// The unreadable chunk.

@@ -12,25 +12,25 @@ use super::types::Time;
 
 /// The leases that must end before this replica may serve as primary.
 #[derive(Clone, Debug)]
-pub(super) struct Waits {
+pub(super) struct LeaseWaits {
     /// When the unknown leases granted by earlier incarnations of this device have expired.
-    forgotten: Time,
+    restart_wait_until: Time,
     /// Earlier primaries, and when their leases expire.
     holders: Vec<(Member, Time)>,
 }
 
-impl Waits {
-    pub(super) const fn new(forgotten: Time) -> Self {
-        Self { forgotten, holders: Vec::new() }
+impl LeaseWaits {
+    pub(super) const fn new(restart_wait_until: Time) -> Self {
+        Self { restart_wait_until, holders: Vec::new() }
     }
 
     /// Skips the restart wait: there was no earlier primary, and no earlier incarnation granted a lease for this PG.
-    pub(super) fn nothing_was_granted(&mut self) {
-        self.forgotten = Time(0);
+    pub(super) fn skip_restart_wait(&mut self) {
+        self.restart_wait_until = Time(0);
     }
 
     /// Records the lease of `holder`, the primary of the epoch that is ending.
-    pub(super) fn holder(&mut self, now: Time, holder: Member, lapses: Time) {
+    pub(super) fn add_holder(&mut self, now: Time, holder: Member, lapses: Time) {
         self.holders.retain(|(known, until)| *until > now && *known != holder);
         if lapses > now {
             self.holders.push((holder, lapses));
@@ -38,12 +38,12 @@ impl Waits {
     }
 
     /// Ends the wait for `holder`, which has left all earlier epochs and rejected its pending requests.
-    pub(super) fn handed_back(&mut self, holder: Member) {
+    pub(super) fn on_returned(&mut self, holder: Member) {
         self.holders.retain(|(known, _)| *known != holder);
     }
 
-    pub(super) fn are_over(&self, now: Time, leases: &Leases) -> bool {
+    pub(super) fn have_expired(&self, now: Time, leases: &Leases) -> bool {
         let over = |(holder, until): &(Member, Time)| now >= *until || leases.is_dead(*holder);
-        now >= self.forgotten && self.holders.iter().all(over)
+        now >= self.restart_wait_until && self.holders.iter().all(over)
     }
 }

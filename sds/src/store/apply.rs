@@ -6,11 +6,11 @@ use std::sync::Arc;
 use pflex_proto::ids::{ChunkId, OperationId, PgId, Sequence, Version, VolatilityId, VtreeId};
 
 use super::{
-    DirtyKey, Dropped, Stats, Store,
+    DirtyKey, DropProgress, Stats, Store,
     blocks::BlockSet,
     chunk::{Chunk, Pending, Stable},
     error::ApplyError,
-    layered::place_of,
+    layered::stack_of,
     pipeline::Work,
     record::{Kind, MAX_OPERATIONS, Record},
     ring::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
@@ -25,14 +25,14 @@ impl Store {
     /// # Errors
     /// The store is unchanged on error.
     pub fn apply(&mut self, write: OrderedWrite) -> Result<Ticket, ApplyError> {
-        self.apply_over(write, &BlockSet::EMPTY.others())
+        self.apply_over(write, &BlockSet::EMPTY.complement())
     }
 
     /// Applies an ordered write. `below` is the set of blocks with data visible from lower layers; zero markers are
     /// recorded only for those.
     pub(super) fn apply_over(&mut self, write: OrderedWrite, below: &BlockSet) -> Result<Ticket, ApplyError> {
-        let place = place_of(write.chunk);
-        let state = self.chunk_state(write.pg, place)?;
+        let stack = stack_of(write.chunk);
+        let state = self.chunk_state(write.pg, stack)?;
         match state {
             ChunkState::Unsynced => return Err(ApplyError::WrongState { chunk: write.chunk, needs: "synced" }),
             ChunkState::At(present) if present >= write.version => {
@@ -40,7 +40,7 @@ impl Store {
             }
             ChunkState::At(_) | ChunkState::Absent => {}
         }
-        let mut record = Record::new(Kind::Write, write.pg, place);
+        let mut record = Record::new(Kind::Write, write.pg, stack);
         record.version = write.version;
         record.watermark = write.watermark;
         record.volatility = write.volatility;
@@ -48,7 +48,7 @@ impl Store {
         let Client { sdc, volume } = write.origin.client;
         let client = Client { sdc, volume };
         record.operations = OperationSnapshot {
-            entries: vec![Operation { client, id: write.origin.operation, version: write.version, chunk: place }],
+            entries: vec![Operation { client, id: write.origin.operation, version: write.version, chunk: stack }],
             low_waters: vec![(client, write.origin.low_water)],
         };
         self.submit(record, write.lane)
@@ -59,7 +59,7 @@ impl Store {
     /// # Errors
     /// The store is unchanged on error.
     pub fn fix_chunk(&mut self, fix: Fix) -> Result<Ticket, ApplyError> {
-        self.fix_place(fix, Vec::new())
+        self.fix_stack(fix, Vec::new())
     }
 
     /// Marks a chunk of a joining replica as unsynced, creating it if missing. It matches no version until
@@ -104,12 +104,12 @@ impl Store {
     /// # Errors
     /// [`ApplyError::WrongState`] if the chunk is not at `version`. The store is unchanged on error.
     pub fn repair(&mut self, pg: PgId, chunk: ChunkId, version: Version, run: Run) -> Result<Ticket, ApplyError> {
-        let place = place_of(chunk);
-        if self.chunk_state(pg, place)? != ChunkState::At(version) {
+        let stack = stack_of(chunk);
+        if self.chunk_state(pg, stack)? != ChunkState::At(version) {
             return Err(ApplyError::WrongState { chunk, needs: "at the version of the repair" });
         }
-        let mut record = Record::new(Kind::Blocks, pg, place);
-        record.write(chunk, run, &BlockSet::EMPTY.others());
+        let mut record = Record::new(Kind::Blocks, pg, stack);
+        record.write(chunk, run, &BlockSet::EMPTY.complement());
         self.submit(record, Lane::Replication)
     }
 
@@ -144,17 +144,17 @@ impl Store {
         self.remove_chunks(pg, &chunks)
     }
 
-    /// Removes up to `most` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number removed;
+    /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number removed;
     /// 0 means that none are left. Skips unsynced chunks, because a resync is writing them.
     ///
     /// # Errors
     /// Only when the store is poisoned.
-    pub fn trim_tree(&mut self, vtree: VtreeId, most: usize) -> Result<usize, ApplyError> {
+    pub fn trim_tree(&mut self, vtree: VtreeId, limit: usize) -> Result<usize, ApplyError> {
         let first = ChunkId { vtree, ..ChunkId::default() };
         let of_tree = self.chunks.range(first..).take_while(|(chunk, _)| chunk.vtree == vtree);
         let here = |pg: PgId| self.pgs.get(&pg).is_none_or(|pg| !pg.dropping);
         let synced = of_tree.filter(|(_, entry)| matches!(entry.state(), ChunkState::At(_)) && here(entry.pg));
-        let chunks: Vec<_> = synced.take(most).map(|(chunk, entry)| (entry.pg, *chunk)).collect();
+        let chunks: Vec<_> = synced.take(limit).map(|(chunk, entry)| (entry.pg, *chunk)).collect();
         for (pg, chunk) in &chunks {
             self.remove_chunks(*pg, &[*chunk])?;
         }
@@ -176,7 +176,7 @@ impl Store {
     /// # Errors
     /// Only when the store is poisoned or the PG is already being dropped.
     pub fn drop_pg(&mut self, pg: PgId) -> Result<Ticket, ApplyError> {
-        let chunks = self.some_chunks(pg, usize::MAX);
+        let chunks = self.first_chunks(pg, usize::MAX);
         self.remove_chunks(pg, &chunks)?;
         self.space.release(pg);
         self.release_blocks(pg, None);
@@ -187,21 +187,21 @@ impl Store {
         Ok(ticket)
     }
 
-    /// Removes up to `most` chunks of a PG without tombstones, or the PG itself once it has no chunks. Call
-    /// [`Self::forget_config`] first, then repeat this call until it returns [`Dropped::All`].
+    /// Removes up to `limit` chunks of a PG without tombstones, or the PG itself once it has no chunks. Call
+    /// [`Self::delete_config`] first, then repeat this call until it returns [`DropProgress::All`].
     ///
     /// # Errors
     /// Only when the store is poisoned.
-    pub fn drop_some(&mut self, pg: PgId, most: usize) -> Result<Dropped, ApplyError> {
-        let Some(entry) = self.pgs.get(&pg) else { return Ok(Dropped::All) };
+    pub fn drop_some(&mut self, pg: PgId, limit: usize) -> Result<DropProgress, ApplyError> {
+        let Some(entry) = self.pgs.get(&pg) else { return Ok(DropProgress::All) };
         if entry.dropping {
-            return Ok(Dropped::Last);
+            return Ok(DropProgress::Last);
         }
-        let chunks = self.some_chunks(pg, most);
+        let chunks = self.first_chunks(pg, limit);
         if chunks.is_empty() {
-            return self.drop_pg(pg).map(|_| Dropped::Last);
+            return self.drop_pg(pg).map(|_| DropProgress::Last);
         }
-        self.remove_chunks(pg, &chunks).map(|_| Dropped::Some)
+        self.remove_chunks(pg, &chunks).map(|_| DropProgress::Some)
     }
 
     /// Purges tombstones with a sequence up to `through`. Every replica of the PG must be past that sequence; a lagging
@@ -230,11 +230,11 @@ impl Store {
         Ok(last)
     }
 
-    /// Returns up to `most` chunks of a PG, including tombstones and unsynced chunks.
-    fn some_chunks(&self, pg: PgId, most: usize) -> Vec<ChunkId> {
+    /// Returns up to `limit` chunks of a PG, including tombstones and unsynced chunks.
+    fn first_chunks(&self, pg: PgId, limit: usize) -> Vec<ChunkId> {
         let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
         let synced = pg.above(None).map(|(chunk, _)| chunk);
-        pg.unsynced().iter().copied().chain(synced).take(most).collect()
+        pg.unsynced().iter().copied().chain(synced).take(limit).collect()
     }
 
     fn remove_chunks(&mut self, pg: PgId, chunks: &[ChunkId]) -> Result<Option<Ticket>, ApplyError> {
@@ -254,7 +254,7 @@ impl Store {
 
     /// Whether a change of this PG is waiting for journal space. Reads already see such a change, but it may not become
     /// durable soon.
-    pub fn is_waiting(&self, pg: PgId) -> bool {
+    pub fn is_journal_blocked(&self, pg: PgId) -> bool {
         self.pgs.get(&pg).is_some_and(|pg| pg.queued > 0)
     }
 
@@ -316,7 +316,7 @@ impl Store {
         let mut stats = self.pipeline.stats();
         stats.units_total = self.space.total();
         stats.units_available = self.space.available() as u32;
-        stats.units_refused = self.space.refused() as u32;
+        stats.units_unbacked = self.space.unbackable() as u32;
         stats.units_reserved = self.space.reserved() as u32;
         stats.units_quarantined = (self.space.quarantined + self.space.discarding) as u32;
         stats.journal_bytes = self.ring.bytes();
@@ -361,8 +361,8 @@ impl Store {
         if self.pgs.get(&record.pg).is_some_and(|pg| pg.dropping) {
             return Err(ApplyError::Dropping { pg: record.pg });
         }
-        let above = record.above.iter().flat_map(|above| &above.runs).map(|change| &change.run);
-        if !record.runs.iter().chain(above).all(Run::is_sound) {
+        let above = record.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run);
+        if !record.runs.iter().chain(above).all(Run::is_well_formed) {
             return Err(ApplyError::BadRun { chunk: record.chunk });
         }
         if self.chunks.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
@@ -374,44 +374,44 @@ impl Store {
         if bytes > limit || record.operations.entries.len() > MAX_OPERATIONS {
             return Err(ApplyError::TooLarge { bytes, limit });
         }
-        if record.above.is_some()
+        if record.upper.is_some()
             && self.allow_layers().is_err()
             && let Some(poison) = &self.poison
         {
             return Err(poison.clone().into());
         }
-        if record.kind.is_of_chunk() {
-            let spots = self.find_spots(&mut record)?;
-            if let Err(error) = self.claim(&mut record) {
-                self.return_spots(spots);
+        if record.kind.is_chunk_change() {
+            let slots = self.assign_slots(&mut record)?;
+            if let Err(error) = self.claim_unit(&mut record) {
+                self.free_slots(slots);
                 return Err(error);
             }
         }
         let ticket = self.pipeline.next_ticket();
         let record = Arc::new(record);
-        self.show(ticket, &record);
+        self.make_visible(ticket, &record);
         let pg = self.pgs.entry(record.pg).or_default();
         pg.begin(ticket);
         // While earlier changes of the PG wait in a lane, use the same lane to preserve their order.
         let lane = if pg.queued > 0 { pg.lane.unwrap_or(lane) } else { lane };
         pg.queued += 1;
         pg.lane = Some(lane);
-        self.pipeline.queue(Work { ticket, promised: Ring::cost(bytes), record, lane });
-        self.settle();
+        self.pipeline.queue(Work { ticket, ring_bytes: Ring::cost(bytes), record, lane });
+        self.advance();
         Ok(ticket)
     }
 
     /// Allocates a unit for a chunk that gets its first data, or records that the chunk releases its unit (S4).
-    fn claim(&mut self, record: &mut Record) -> Result<(), ApplyError> {
+    fn claim_unit(&mut self, record: &mut Record) -> Result<(), ApplyError> {
         let claimed = self.chunks.get(&record.chunk).is_some_and(|entry| entry.claimed);
         if record.has_data() && (!claimed || record.empties_chunk()) {
-            let taken = self.space.take(record.pg, record.chunk);
+            let taken = self.space.allocate(record.pg, record.chunk);
             record.unit = Some(taken.ok_or(ApplyError::NoSpace { device: self.superblock.uuid })?);
         }
         let entry =
             self.chunks.entry(record.chunk).or_insert_with(|| Box::new(Chunk::new(record.pg, Stable::default())));
         entry.pg = record.pg;
-        if record.empties_chunk() || record.hands_over() {
+        if record.empties_chunk() || record.merges_base_layer() {
             entry.claimed = false;
         }
         entry.claimed |= record.has_data();
@@ -419,14 +419,14 @@ impl Store {
     }
 
     /// Makes a change visible to reads and listings.
-    fn show(&mut self, ticket: Ticket, record: &Arc<Record>) {
+    fn make_visible(&mut self, ticket: Ticket, record: &Arc<Record>) {
         let pg = self.pgs.entry(record.pg).or_default();
         pg.visible.apply(record);
         if let Some(chunk) = self.chunks.get_mut(&record.chunk)
-            && record.kind.is_of_chunk()
+            && record.kind.is_chunk_change()
         {
             let old = chunk.state();
-            chunk.show(Pending { ticket, record: Arc::clone(record) });
+            chunk.push_pending(Pending { ticket, record: Arc::clone(record) });
             pg.reindex(record.chunk, old, chunk.state());
         }
     }

@@ -40,7 +40,7 @@ impl BlockSet {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    pub(super) fn others(&self) -> Self {
+    pub(super) fn complement(&self) -> Self {
         Self(self.0.map(|word| !word))
     }
 
@@ -56,7 +56,7 @@ impl BlockSet {
         (0..BLOCKS_PER_CHUNK as u16).filter(|block| self.contains(*block))
     }
 
-    pub(super) fn of(range: BlockRange) -> Self {
+    pub(super) fn from_range(range: BlockRange) -> Self {
         let mut set = Self::default();
         range.blocks().for_each(|block| set.insert(block));
         set

@@ -25,13 +25,13 @@ use super::{
     DirtyKey, MetaTable, Store,
     blocks::BlockSet,
     chunk::{self, Stable},
-    layers::{Held, Layer, Spot},
+    layers::{BlockMapping, BlockSlot, Layer},
     meta::Batch,
     pg,
     pipeline::Event,
     record::UnitId,
     ring::{MAX_GROUP_BYTES, Position},
-    sort::SortedPools,
+    sort::PoolSplits,
 };
 use crate::device::{Op, Outcome};
 
@@ -47,35 +47,35 @@ const SLICE_BLOCKS: usize = 64;
 pub(super) struct Checkpoint {
     started: u64,
     completed: u64,
-    active: Option<Active>,
+    active: Option<ActiveRound>,
     /// While set, a round starts only if a change is waiting for ring space, which only a checkpoint can free.
-    held: bool,
+    paused: bool,
     /// A change is waiting for ring space.
-    wanted: bool,
+    requested: bool,
     /// The store is closing: write back everything, however little.
     forced: bool,
     /// The device is idle: run rounds until the ring is nearly empty.
-    resting: bool,
-    /// The next record number at the last idle check (`use_rest`).
+    idle: bool,
+    /// The next record number at the last idle check (`housekeeping`).
     seen: u64,
 }
 
-struct Active {
+struct ActiveRound {
     writes: VecDeque<BlockWrite>,
     /// All blocks that this round writes; kept until the round ends.
     writing: BTreeMap<UnitId, BlockSet>,
     /// A slice of writes is in flight.
     in_flight: bool,
-    stage: Stage,
+    stage: RoundStage,
     rows: Batch,
     captured: Vec<(ChunkId, Vec<(u16, u64)>)>,
     /// Like `captured`, for layers above 0: each slot written, with the number of the record that supplied its data.
-    spots: Vec<(ChunkId, Vec<(Spot, u64)>)>,
+    slots: Vec<(ChunkId, Vec<(BlockSlot, u64)>)>,
     tail: Position,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum RoundStage {
     Writing,
     WaitingForSync,
     Syncing,
@@ -90,12 +90,12 @@ struct BlockWrite {
 }
 
 impl Checkpoint {
-    pub(super) const fn want(&mut self) {
-        self.wanted = true;
+    pub(super) const fn request(&mut self) {
+        self.requested = true;
     }
 
-    pub(super) const fn hold(&mut self, held: bool) {
-        self.held = held;
+    pub(super) const fn set_paused(&mut self, held: bool) {
+        self.paused = held;
     }
 
     pub(super) const fn set_forced(&mut self) {
@@ -109,7 +109,7 @@ impl Checkpoint {
     /// Whether a round's metadata commit is in flight.
     #[cfg(test)]
     pub(super) fn is_committing(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| active.stage == Stage::Committing)
+        self.active.as_ref().is_some_and(|active| active.stage == RoundStage::Committing)
     }
 
     /// Returns the number of completed rounds.
@@ -118,7 +118,7 @@ impl Checkpoint {
     }
 
     /// Returns the value that `completed` has once the round in progress, if any, has finished.
-    pub(super) const fn over_after(&self) -> u64 {
+    pub(super) const fn current_round(&self) -> u64 {
         self.started
     }
 
@@ -133,24 +133,24 @@ impl Checkpoint {
     }
 
     pub(super) fn wants_sync(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| active.stage == Stage::WaitingForSync)
+        self.active.as_ref().is_some_and(|active| active.stage == RoundStage::WaitingForSync)
     }
 
     pub(super) const fn sync_started(&mut self) {
         if let Some(active) = &mut self.active {
-            active.stage = Stage::Syncing;
+            active.stage = RoundStage::Syncing;
         }
     }
 
-    const fn hurries(&self) -> bool {
-        self.wanted || self.forced || self.resting
+    const fn is_urgent(&self) -> bool {
+        self.requested || self.forced || self.idle
     }
 
     /// Returns the slice size, which grows as the ring fills. Client writes block at 13/16 of the ring, counting the
     /// space kept for one maximum-size journal group.
     const fn slice_blocks(&self, used: u64, ring_bytes: u64) -> usize {
         match (used + MAX_GROUP_BYTES as u64) * 16 / ring_bytes {
-            _ if self.hurries() => 16 * SLICE_BLOCKS,
+            _ if self.is_urgent() => 16 * SLICE_BLOCKS,
             ..=10 => SLICE_BLOCKS,
             11 => 2 * SLICE_BLOCKS,
             12.. => 8 * SLICE_BLOCKS,
@@ -161,16 +161,16 @@ impl Checkpoint {
 impl Store {
     /// Periodic housekeeping; the owner calls it about once a second. Records the journal position in `sds_local.db`.
     /// If nothing was written since the last call, also persists watermarks and starts draining the ring.
-    pub fn use_rest(&mut self) {
+    pub fn housekeeping(&mut self) {
         let written = self.pipeline.records();
-        self.checkpoint.resting = self.checkpoint.seen == written;
+        self.checkpoint.idle = self.checkpoint.seen == written;
         self.checkpoint.seen = written;
-        if self.checkpoint.resting {
-            self.persist_marks();
+        if self.checkpoint.idle {
+            self.persist_watermarks();
         }
-        // Does nothing if `persist_marks` just committed a batch, because every batch records the journal position.
-        self.note_journal();
-        self.settle();
+        // Does nothing if `persist_watermarks` just committed a batch, because every batch records the journal position.
+        self.record_journal_progress();
+        self.advance();
     }
 
     /// Starts a round if one is due, and advances the round in progress.
@@ -180,7 +180,7 @@ impl Store {
         }
         let slice_blocks = self.checkpoint.slice_blocks(self.ring.used(), self.ring.bytes());
         let Some(active) = &mut self.checkpoint.active else { return };
-        if active.stage != Stage::Writing {
+        if active.stage != RoundStage::Writing {
             return;
         }
         if !active.in_flight {
@@ -192,7 +192,7 @@ impl Store {
                 let Some(write) = active.writes.pop_front() else { break };
                 let mut blocks = BlockSet::default();
                 (write.first..).take(write.data.len()).for_each(|block| blocks.insert(block));
-                if self.readers.are_reading(write.unit, Some(&blocks), &self.awaits_readers) {
+                if self.readers.is_pinned(write.unit, Some(&blocks), &self.awaits_readers) {
                     // A read that started before these blocks were overwritten is still in flight. Retry on its
                     // completion event.
                     active.writes.push_back(write);
@@ -213,7 +213,7 @@ impl Store {
             if active.writing.is_empty() {
                 self.commit_checkpoint();
             } else {
-                active.stage = Stage::WaitingForSync;
+                active.stage = RoundStage::WaitingForSync;
             }
         }
     }
@@ -221,21 +221,21 @@ impl Store {
     fn start_checkpoint(&mut self) {
         let (used, bytes) = (self.ring.used(), self.ring.bytes());
         let checkpoint = &mut self.checkpoint;
-        checkpoint.resting &= used > bytes / 64;
-        let due = checkpoint.hurries() || used > bytes / 2;
-        let held = self.checkpoint.held && !self.pipeline.has_waiting();
+        checkpoint.idle &= used > bytes / 64;
+        let due = checkpoint.is_urgent() || used > bytes / 2;
+        let held = self.checkpoint.paused && !self.pipeline.has_waiting();
         if !due || held || self.dirty.is_empty() {
             return;
         }
-        self.checkpoint.wanted = false;
-        let mut active = Active {
+        self.checkpoint.requested = false;
+        let mut active = ActiveRound {
             writes: VecDeque::new(),
             writing: BTreeMap::new(),
             in_flight: false,
-            stage: Stage::Writing,
+            stage: RoundStage::Writing,
             rows: Batch::default(),
             captured: Vec::new(),
-            spots: Vec::new(),
+            slots: Vec::new(),
             tail: self.ring.tail,
         };
         let mut bytes = 0;
@@ -266,11 +266,11 @@ impl Store {
     /// Commits the round's rows and the new journal tail. All captured blocks must be durable in the data area.
     pub(super) fn commit_checkpoint(&mut self) {
         let Some(active) = &mut self.checkpoint.active else { return };
-        active.stage = Stage::Committing;
+        active.stage = RoundStage::Committing;
         // Keep the journal groups of rows that were not captured or have changed since.
         active.tail = self.dirty.oldest().map_or(self.pipeline.folded, |oldest| oldest.min(self.pipeline.folded));
         let mut rows = mem::take(&mut active.rows);
-        let row = device_row(self.superblock.generation, active.tail, &self.sorted);
+        let row = device_row(self.superblock.generation, active.tail, &self.splits);
         rows.rows.push((MetaTable::Devices, Vec::new(), Some(row)));
         let sender = self.sender.clone();
         let done = move |result| drop(sender.send(Event::MetaCommitted(result)));
@@ -287,25 +287,25 @@ impl Store {
                     chunk.stable.overlay.remove(&block);
                 }
             }
-            chunk.rest();
+            chunk.shrink_to_fit();
         }
-        for (id, spots) in active.spots {
+        for (id, slots) in active.slots {
             let Some(layers) = self.chunks.get_mut(&id).and_then(|chunk| chunk.stable.layers.as_mut()) else {
                 continue;
             };
-            for (spot, record) in spots {
-                if layers.overlay.get(&spot).is_some_and(|dirty| dirty.record == record) {
-                    layers.overlay.remove(&spot);
+            for (slot, record) in slots {
+                if layers.overlay.get(&slot).is_some_and(|dirty| dirty.record == record) {
+                    layers.overlay.remove(&slot);
                 }
             }
-            layers.rest();
+            layers.shrink_to_fit();
         }
         self.ring.tail = active.tail;
         self.checkpoint.completed = self.checkpoint.started;
     }
 }
 
-impl Active {
+impl ActiveRound {
     /// Adds a chunk's journaled layer 0 blocks to the round. Returns their size in bytes.
     fn capture(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(unit) = stable.unit else { return 0 };
@@ -335,37 +335,39 @@ impl Active {
     fn capture_layers(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(layers) = &stable.layers else { return 0 };
         #[cfg(test)]
-        if super::tests::is_planted(super::tests::Bug::SkipSpots) {
+        if super::tests::is_planted(super::tests::Bug::SkipSlots) {
             return 0;
         }
         let mut current: Option<BlockWrite> = None;
-        for (spot, dirty) in &layers.overlay {
-            self.writing.entry(spot.unit).or_default().insert(spot.at.into());
+        for (slot, dirty) in &layers.overlay {
+            self.writing.entry(slot.unit).or_default().insert(slot.at.into());
             match &mut current {
                 Some(write)
-                    if write.unit == spot.unit
-                        && usize::from(write.first) + write.data.len() == usize::from(spot.at) =>
+                    if write.unit == slot.unit
+                        && usize::from(write.first) + write.data.len() == usize::from(slot.at) =>
                 {
                     write.data.push(dirty.data.clone());
                 }
                 _ => {
-                    let next = BlockWrite { unit: spot.unit, first: spot.at.into(), data: vec![dirty.data.clone()] };
+                    let next = BlockWrite { unit: slot.unit, first: slot.at.into(), data: vec![dirty.data.clone()] };
                     self.writes.extend(current.replace(next));
                 }
             }
         }
         self.writes.extend(current);
         if !layers.overlay.is_empty() {
-            self.spots.push((id, layers.overlay.iter().map(|(spot, dirty)| (*spot, dirty.record)).collect()));
+            self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
         }
-        let held: usize = layers.all.iter().map(|layer| layer.held().len()).sum();
-        layers.overlay.len() * BLOCK_SIZE as usize + held * size_of::<Held>() + layers.all.len() * size_of::<Layer>()
+        let held: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
+        layers.overlay.len() * BLOCK_SIZE as usize
+            + held * size_of::<BlockMapping>()
+            + layers.all.len() * size_of::<Layer>()
     }
 }
 
 /// Encodes the device row: format u8, generation u64, tail lsn u64, tail sequence u64. Format 2 appends one
 /// [`super::sort::Sorted`] (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
-pub(super) fn device_row(generation: u64, tail: Position, sorted: &SortedPools) -> Vec<u8> {
+pub(super) fn device_row(generation: u64, tail: Position, sorted: &PoolSplits) -> Vec<u8> {
     let mut end = Vec::new();
     let mut out = vec![sorted.encode(&mut end)];
     generation.encode(&mut out);

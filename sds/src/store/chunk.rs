@@ -18,14 +18,14 @@ use pflex_proto::{
 
 use super::{
     blocks::{BlockSet, zero_crc, zeros},
-    layers::{Held, Layers},
-    record::{Above, Kind, Record, UnitId},
+    layers::{BlockMapping, Layers},
+    record::{Kind, Record, UnitId, UpperChanges},
     types::{BlockRange, ChunkState, Ticket},
 };
 
 /// A durable block whose newest bytes are in the journal and in memory, not in the unit yet.
 #[derive(Clone, Debug)]
-pub(super) struct Dirty {
+pub(super) struct DirtyBlock {
     pub(super) data: Bytes,
     /// Number of the record that wrote the block. A checkpoint uses it to detect that the block was rewritten.
     pub(super) record: u64,
@@ -44,7 +44,7 @@ pub(super) struct Stable {
     pub(super) written: BlockSet,
     /// Checksums of the written blocks; `None` if no block was written.
     pub(super) checksums: Option<Box<[u32; BLOCKS_PER_CHUNK as usize]>>,
-    pub(super) overlay: BTreeMap<u16, Dirty>,
+    pub(super) overlay: BTreeMap<u16, DirtyBlock>,
     /// Number of the last record applied. Replay skips records up to this number.
     pub(super) record: u64,
     /// The layers above 0, if any. `unit`, `written`, `checksums` and `overlay` describe layer 0.
@@ -58,17 +58,17 @@ pub(super) struct Freed {
     pub(super) discard: bool,
     /// The released slots of a packed unit; `None` means the whole unit. Boxed because trimming a volume frees hundreds
     /// of thousands of whole units.
-    pub(super) spots: Option<Box<BlockSet>>,
+    pub(super) slots: Option<Box<BlockSet>>,
 }
 
 impl Stable {
     /// Applies a durable record. `placed` is the unit to which its data was written directly, bypassing the journal.
-    pub(super) fn fold(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
+    pub(super) fn apply(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
         self.exists = true;
         self.record = number;
         match record.kind {
             Kind::Write | Kind::Fix | Kind::Blocks => {
-                self.fold_runs(record, placed, number, freed);
+                self.apply_runs(record, placed, number, freed);
                 if record.kind != Kind::Blocks {
                     (self.version, self.unsynced) = (record.version, false);
                 }
@@ -84,24 +84,24 @@ impl Stable {
             }
             Kind::ReplaceOperations | Kind::DropPg => {}
         }
-        if let Some(above) = &record.above {
-            self.fold_above(above, placed.is_some(), number, freed);
+        if let Some(above) = &record.upper {
+            self.apply_upper(above, placed.is_some(), number, freed);
         }
         // Keep the zero markers of an unsynced chunk stack: the lower-layer data that they hide may still arrive.
         let whole = !self.unsynced;
         #[cfg(test)]
-        let whole = whole || super::tests::is_planted(super::tests::Bug::TidyUnsynced);
+        let whole = whole || super::tests::is_planted(super::tests::Bug::PruneUnsynced);
         if whole && let Some(layers) = &mut self.layers {
-            layers.tidy(&self.written);
+            layers.prune(&self.written);
             self.layers.take_if(|layers| layers.all.is_empty());
         }
     }
 
-    fn fold_above(&mut self, above: &Above, placed: bool, number: u64, freed: &mut Vec<Freed>) {
+    fn apply_upper(&mut self, above: &UpperChanges, placed: bool, number: u64, freed: &mut Vec<Freed>) {
         let mut layers = self.layers.take().unwrap_or_default();
         for merge in &above.merges {
             if merge.from == LayerId(0) {
-                self.hand_over(&mut layers, freed);
+                self.convert_to_packed(&mut layers, freed);
             }
             layers.merge(merge, freed);
         }
@@ -110,25 +110,29 @@ impl Stable {
     }
 
     /// Converts layer 0's unit into a packed unit for a merge. No block moves; unused slots are freed.
-    fn hand_over(&mut self, layers: &mut Layers, freed: &mut Vec<Freed>) {
+    fn convert_to_packed(&mut self, layers: &mut Layers, freed: &mut Vec<Freed>) {
         let (Some(unit), Some(checksums)) = (self.unit.take(), self.checksums.take()) else { return };
         let written = std::mem::take(&mut self.written);
-        let held =
-            |block: u16| Held { unit, checksum: checksums[usize::from(block)], block: block as u8, at: block as u8 };
-        layers.take_base(written.iter().map(held).collect(), std::mem::take(&mut self.overlay), unit);
-        let free = written.others();
+        let held = |block: u16| BlockMapping {
+            unit,
+            checksum: checksums[usize::from(block)],
+            block: block as u8,
+            at: block as u8,
+        };
+        layers.adopt_base(written.iter().map(held).collect(), std::mem::take(&mut self.overlay), unit);
+        let free = written.complement();
         if !free.is_empty() {
-            freed.push(Freed { unit, discard: true, spots: Some(Box::new(free)) });
+            freed.push(Freed { unit, discard: true, slots: Some(Box::new(free)) });
         }
     }
 
-    fn fold_runs(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
+    fn apply_runs(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
         if let Some(unit) = placed
             && self.unit != Some(unit)
             && !record.runs.is_empty()
         {
             // The whole chunk was written to a fresh unit. The old unit is reused soon, so a discard is not worthwhile.
-            freed.extend(self.unit.replace(unit).map(|unit| Freed { unit, discard: false, spots: None }));
+            freed.extend(self.unit.replace(unit).map(|unit| Freed { unit, discard: false, slots: None }));
         }
         for run in &record.runs {
             let Some(data) = &run.data else {
@@ -150,14 +154,14 @@ impl Stable {
                 if placed.is_some() {
                     self.overlay.remove(&block);
                 } else {
-                    self.overlay.insert(block, Dirty { data: block_of(data, index), record: number });
+                    self.overlay.insert(block, DirtyBlock { data: block_of(data, index), record: number });
                 }
             }
         }
     }
 
     fn free(&mut self, freed: &mut Vec<Freed>) {
-        freed.extend(self.unit.take().map(|unit| Freed { unit, discard: true, spots: None }));
+        freed.extend(self.unit.take().map(|unit| Freed { unit, discard: true, slots: None }));
         self.written = BlockSet::default();
         self.checksums = None;
         self.overlay.clear();
@@ -219,14 +223,14 @@ impl Stable {
     }
 
     /// Returns the location of each layer 0 block in `range`.
-    pub(super) fn sources(&self, range: BlockRange) -> Vec<Source> {
+    pub(super) fn sources(&self, range: BlockRange) -> Vec<BlockSource> {
         let checksum = |block: u16| self.checksums.as_ref().map_or(0, |all| all[usize::from(block)]);
         range
             .blocks()
             .map(|block| match self.overlay.get(&block) {
-                Some(dirty) => Source::Memory { data: dirty.data.clone(), checksum: checksum(block) },
-                None if self.written.contains(block) => Source::Disk { checksum: checksum(block) },
-                None => Source::Hole,
+                Some(dirty) => BlockSource::Memory { data: dirty.data.clone(), checksum: checksum(block) },
+                None if self.written.contains(block) => BlockSource::Disk { checksum: checksum(block) },
+                None => BlockSource::Hole,
             })
             .collect()
     }
@@ -258,16 +262,16 @@ pub(super) struct Chunk {
     pub(super) claimed: bool,
     /// A direct write to the data area is in flight; later changes of this chunk wait in `held`.
     pub(super) placing: bool,
-    pub(super) held: VecDeque<super::pipeline::Work>,
+    pub(super) blocked: VecDeque<super::pipeline::Work>,
     /// `stable` with all pending changes applied. Kept only while a chunk stack with layers has pending changes.
-    shown: Option<Box<Stable>>,
+    visible: Option<Box<Stable>>,
 }
 
 const _: () = assert!(size_of::<Chunk>() <= 200, "there is one in memory for each MiB, beside 1 KiB of checksums");
 
 /// Where a block's bytes are.
 #[derive(Clone, Debug)]
-pub(super) enum Source {
+pub(super) enum BlockSource {
     /// Never written, or zeroed.
     Hole,
     /// In memory.
@@ -276,7 +280,7 @@ pub(super) enum Source {
     Disk { checksum: u32 },
 }
 
-impl Source {
+impl BlockSource {
     pub(super) fn checksum(&self) -> u32 {
         match self {
             Self::Hole => zero_crc(),
@@ -288,35 +292,40 @@ impl Source {
 impl Chunk {
     pub(super) fn new(pg: PgId, stable: Stable) -> Self {
         let claimed = stable.unit.is_some();
-        Self { pg, stable, pending: VecDeque::new(), claimed, placing: false, held: VecDeque::new(), shown: None }
+        Self { pg, stable, pending: VecDeque::new(), claimed, placing: false, blocked: VecDeque::new(), visible: None }
     }
 
     /// Appends a pending change, which makes it visible to reads.
-    pub(super) fn show(&mut self, pending: Pending) {
-        if self.shown.is_none() && (self.stable.layers.is_some() || pending.record.above.is_some()) {
+    pub(super) fn push_pending(&mut self, pending: Pending) {
+        if self.visible.is_none() && (self.stable.layers.is_some() || pending.record.upper.is_some()) {
             let mut shown = self.stable.clone();
-            self.pending.iter().for_each(|earlier| shown.fold(&earlier.record, None, 0, &mut Vec::new()));
-            self.shown = Some(Box::new(shown));
+            self.pending.iter().for_each(|earlier| shown.apply(&earlier.record, None, 0, &mut Vec::new()));
+            self.visible = Some(Box::new(shown));
         }
-        if let Some(shown) = &mut self.shown {
-            shown.fold(&pending.record, None, 0, &mut Vec::new());
+        if let Some(shown) = &mut self.visible {
+            shown.apply(&pending.record, None, 0, &mut Vec::new());
         }
         self.pending.push_back(pending);
     }
 
     /// Applies the oldest pending change, which has become durable, to `stable`. Returns its ticket.
-    pub(super) fn fold(&mut self, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) -> Option<Ticket> {
+    pub(super) fn apply_oldest(
+        &mut self,
+        placed: Option<UnitId>,
+        number: u64,
+        freed: &mut Vec<Freed>,
+    ) -> Option<Ticket> {
         let Pending { ticket, record } = self.pending.pop_front()?;
-        self.stable.fold(&record, placed, number, freed);
+        self.stable.apply(&record, placed, number, freed);
         if self.pending.is_empty() {
-            self.shown = None;
+            self.visible = None;
         }
         Some(ticket)
     }
 
     /// Returns the state including pending changes if the chunk stack has layers, and otherwise only the durable state.
-    pub(super) fn shown(&self) -> &Stable {
-        self.shown.as_deref().unwrap_or(&self.stable)
+    pub(super) fn visible(&self) -> &Stable {
+        self.visible.as_deref().unwrap_or(&self.stable)
     }
 
     /// Returns the chunk's state including pending changes.
@@ -342,14 +351,14 @@ impl Chunk {
     }
 
     /// Returns the location of each layer 0 block in `range`, including pending changes.
-    pub(super) fn sources(&self, range: BlockRange) -> Vec<Source> {
-        if let Some(shown) = &self.shown {
+    pub(super) fn sources(&self, range: BlockRange) -> Vec<BlockSource> {
+        if let Some(shown) = &self.visible {
             return shown.sources(range);
         }
         let mut sources = self.stable.sources(range);
         for pending in &self.pending {
             if pending.record.kind == Kind::Remove {
-                sources.fill(Source::Hole);
+                sources.fill(BlockSource::Hole);
             }
             for run in &pending.record.runs {
                 let overlap =
@@ -357,8 +366,10 @@ impl Chunk {
                 for block in overlap {
                     let index = usize::from(block - run.blocks.first());
                     sources[usize::from(block - range.first())] = match &run.data {
-                        None => Source::Hole,
-                        Some(data) => Source::Memory { data: block_of(data, index), checksum: run.checksums[index] },
+                        None => BlockSource::Hole,
+                        Some(data) => {
+                            BlockSource::Memory { data: block_of(data, index), checksum: run.checksums[index] }
+                        }
                     };
                 }
             }
@@ -374,42 +385,42 @@ impl Chunk {
         }
         let zeroed = |block: u16| record.runs.iter().any(|run| run.blocks.blocks().contains(&block));
         let sources = self.sources(BlockRange::WHOLE).into_iter();
-        (0..).zip(sources).all(|(block, source)| matches!(source, Source::Hole) || zeroed(block))
+        (0..).zip(sources).all(|(block, source)| matches!(source, BlockSource::Hole) || zeroed(block))
     }
 
     /// Frees the spare capacity of queues and maps: a device has up to a million chunks, and most are idle.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn shrink_to_fit(&mut self) {
         if self.stable.overlay.is_empty() {
             // An emptied map keeps a node: half a kilobyte.
             self.stable.overlay = BTreeMap::new();
         }
-        if self.pending.is_empty() && self.held.is_empty() {
+        if self.pending.is_empty() && self.blocked.is_empty() {
             self.pending.shrink_to_fit();
-            self.held.shrink_to_fit();
+            self.blocked.shrink_to_fit();
         }
     }
 
-    pub(super) const fn is_shown(&self) -> bool {
-        self.shown.is_some()
+    pub(super) const fn has_visible_copy(&self) -> bool {
+        self.visible.is_some()
     }
 
     /// Whether the chunk was removed and has no pending changes, so that its entry can be dropped.
-    pub(super) fn is_gone(&self) -> bool {
+    pub(super) fn is_removed(&self) -> bool {
         !self.stable.exists && self.pending.is_empty()
     }
 }
 
 /// Concatenates the blocks' bytes. Holes and blocks that are on disk come out as zeros.
-pub(super) fn assemble(sources: &[Source]) -> Bytes {
+pub(super) fn assemble(sources: &[BlockSource]) -> Bytes {
     match sources {
-        [Source::Memory { data, .. }] => data.clone(),
-        all if all.iter().all(|source| matches!(source, Source::Hole)) => zeros(all.len() * BLOCK_SIZE as usize),
+        [BlockSource::Memory { data, .. }] => data.clone(),
+        all if all.iter().all(|source| matches!(source, BlockSource::Hole)) => zeros(all.len() * BLOCK_SIZE as usize),
         all => {
             let mut out = Vec::with_capacity(all.len() * BLOCK_SIZE as usize);
             for source in all {
                 match source {
-                    Source::Memory { data, .. } => out.extend_from_slice(data),
-                    Source::Hole | Source::Disk { .. } => out.resize(out.len() + BLOCK_SIZE as usize, 0),
+                    BlockSource::Memory { data, .. } => out.extend_from_slice(data),
+                    BlockSource::Hole | BlockSource::Disk { .. } => out.resize(out.len() + BLOCK_SIZE as usize, 0),
                 }
             }
             Bytes::from(out)

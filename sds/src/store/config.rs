@@ -4,7 +4,7 @@
 //! database with the chunk table, so both are lost together: a device without its data must not claim membership in a
 //! PG.
 //!
-//! Row in `configs`, key as in `pgs`: format u8, then the fields of [`RememberedConfig`] in their order.
+//! Row in `configs`, key as in `pgs`: format u8, then the fields of [`PersistedConfig`] in their order.
 
 use pflex_proto::{
     codec::{CodecError, Reader, Wire as _},
@@ -24,7 +24,7 @@ const ROW_FORMAT: u8 = 1;
 
 /// A PG configuration as this device persists it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RememberedConfig {
+pub struct PersistedConfig {
     /// The cluster generation in which it was made. Takes precedence over the epoch when configurations are compared.
     pub generation: ClusterGeneration,
     /// The PG's epoch within that generation.
@@ -41,9 +41,9 @@ pub struct RememberedConfig {
     pub served: bool,
 }
 
-wire_fields!(RememberedConfig { generation, epoch, primary, in_sync, replicas, volatility, served });
+wire_fields!(PersistedConfig { generation, epoch, primary, in_sync, replicas, volatility, served });
 
-impl RememberedConfig {
+impl PersistedConfig {
     /// Returns the sort key: a newer configuration has a greater key.
     pub const fn order(&self) -> (ClusterGeneration, Epoch) {
         (self.generation, self.epoch)
@@ -69,31 +69,31 @@ impl RememberedConfig {
 
 impl Store {
     /// Persists configurations atomically and calls `done` with the result. Calls complete in order.
-    pub fn remember(&self, configs: &[(PgId, RememberedConfig)], done: Committed) {
-        self.remember_with_trees(configs, &[], done);
+    pub fn persist_configs(&self, configs: &[(PgId, PersistedConfig)], done: Committed) {
+        self.persist_configs_and_trees(configs, &[], done);
     }
 
-    /// Like [`Self::remember`], and persists volume trees in the same batch (L13). `None` deletes a tree's row.
-    pub fn remember_with_trees(
+    /// Like [`Self::persist_configs`], and persists volume trees in the same batch (L13). `None` deletes a tree's row.
+    pub fn persist_configs_and_trees(
         &self,
-        configs: &[(PgId, RememberedConfig)],
+        configs: &[(PgId, PersistedConfig)],
         trees: &[(VtreeId, Option<KnownTree>)],
         done: Committed,
     ) {
-        let row = |(pg, known): &(PgId, RememberedConfig)| (Table::Configs, row_key(*pg), Some(known.encode_row()));
+        let row = |(pg, known): &(PgId, PersistedConfig)| (Table::Configs, row_key(*pg), Some(known.encode_row()));
         let batch = Batch { rows: configs.iter().map(row).chain(trees.iter().map(super::trees::row)).collect() };
         self.commit(batch, done);
     }
 
-    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::remember`]. Must precede the
+    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede the
     /// removal of the PG's data, so that a partial replica never claims membership (S19).
-    pub fn forget_config(&self, pg: PgId, done: Committed) {
+    pub fn delete_config(&self, pg: PgId, done: Committed) {
         let batch = Batch { rows: vec![(Table::Configs, row_key(pg), None)] };
         self.commit(batch, done);
     }
 
-    /// Poisons the store after `remember` or `forget_config` failed, because the durable state is then unknown.
-    pub fn could_not_remember(&mut self, error: MetaError) {
+    /// Poisons the store after `persist_configs` or `delete_config` failed, because the durable state is then unknown.
+    pub fn on_persist_failed(&mut self, error: MetaError) {
         self.fail("a metadata commit", error);
     }
 }

@@ -65,7 +65,7 @@ pub enum OpenError {
     },
     /// The device's files or metadata are missing, incomplete or stale, so acknowledged writes are absent. Those writes
     /// may exist nowhere else, or may return once the right directory is mounted. So the device is reinitialised only
-    /// on the caller's request ([`IfIncomplete::Empty`](super::IfIncomplete)).
+    /// on the caller's request ([`IfIncomplete::Reinitialize`](super::IfIncomplete)).
     #[error("{what}")]
     Incomplete {
         /// The newest valid superblock found, which identifies the device.
@@ -85,15 +85,15 @@ pub enum OpenError {
     },
     /// The device cannot be formatted or opened until a precondition is met.
     #[error("{what}")]
-    Waits {
+    NotReady {
         /// Describes what is being waited for.
         what: String,
     },
     /// Formatting was refused because the backing storage may be thinly provisioned.
-    #[error("not formatted because {doubt}, or set `allow_thin = true` in its `[[device]]` entry")]
+    #[error("not formatted because {risk}, or set `allow_thin = true` in its `[[device]]` entry")]
     Thin {
         /// Why the space is not guaranteed.
-        doubt: crate::device::ground::Doubt,
+        risk: crate::device::ground::SpaceRisk,
     },
     /// Written by a later release.
     #[error("the device has format {found}, but this release supports up to {known}; upgrade pflex on this server")]

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, ChunkIndex, LayerId, PgId, VtreeId},
-    tree::{Counts, Merge, Tree, View},
+    tree::{LayerResolution, Merge, Tree, View},
 };
 
 use super::{
@@ -17,8 +17,8 @@ use super::{
     blocks::BlockSet,
     chunk::{Chunk, Stable},
     error::ApplyError,
-    layers::{Held, Spot},
-    record::{Above, Kind, LARGE_BLOCKS, Record},
+    layers::{BlockMapping, BlockSlot},
+    record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
 
@@ -40,7 +40,7 @@ pub struct LayerSums {
 }
 
 /// Returns the id of the chunk stack that contains `chunk`: the same id with layer 0.
-pub(super) const fn place_of(chunk: ChunkId) -> ChunkId {
+pub(super) const fn stack_of(chunk: ChunkId) -> ChunkId {
     ChunkId { layer: LayerId(0), ..chunk }
 }
 
@@ -50,7 +50,7 @@ impl Record {
         if change.layer == LayerId(0) {
             self.runs.push(change.run);
         } else {
-            self.above.get_or_insert_default().runs.push(change);
+            self.upper.get_or_insert_default().runs.push(change);
         }
     }
 
@@ -65,7 +65,7 @@ impl Record {
         let hides = |block| below.contains(block);
         let mut blocks = run.blocks.blocks().peekable();
         if run.data.is_some() || blocks.clone().all(hides) {
-            return self.put(LayerRun { layer, run, hides: true });
+            return self.put(LayerRun { layer, run, is_zero_marker: true });
         }
         while let Some(first) = blocks.next() {
             let mut count = 1;
@@ -73,7 +73,7 @@ impl Record {
                 count += 1;
             }
             let blocks = BlockRange::new(first, count).expect("a part of the run");
-            self.put(LayerRun { layer, run: Run::zeros(blocks), hides: hides(first) });
+            self.put(LayerRun { layer, run: Run::zeros(blocks), is_zero_marker: hides(first) });
         }
     }
 }
@@ -88,7 +88,7 @@ impl Store {
         if write.run.data.is_some() || write.chunk.layer == LayerId(0) {
             return self.apply(write);
         }
-        let entry = self.chunks.get(&place_of(write.chunk));
+        let entry = self.chunks.get(&stack_of(write.chunk));
         let below = entry.map(|entry| entry.with_pending().written_below(view, write.chunk.layer, write.chunk.index));
         let below = below.unwrap_or(BlockSet::EMPTY);
         self.apply_over(write, &below)
@@ -98,7 +98,7 @@ impl Store {
     ///
     /// # Errors
     /// The store is unchanged on error.
-    pub fn fix_place(&mut self, fix: Fix, above: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
+    pub fn fix_stack(&mut self, fix: Fix, above: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
         self.chunk_state(fix.pg, fix.chunk)?;
         let kind = if fix.version.is_some() { Kind::Fix } else { Kind::Remove };
         let mut record = Record::new(kind, fix.pg, fix.chunk);
@@ -115,49 +115,49 @@ impl Store {
     ///
     /// # Errors
     /// The store is unchanged on error.
-    pub fn write_layers(&mut self, pg: PgId, place: ChunkId, runs: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
-        if self.chunk_state(pg, place)? != ChunkState::Unsynced {
-            return Err(ApplyError::WrongState { chunk: place, needs: "unsynced" });
+    pub fn write_layers(&mut self, pg: PgId, stack: ChunkId, runs: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
+        if self.chunk_state(pg, stack)? != ChunkState::Unsynced {
+            return Err(ApplyError::WrongState { chunk: stack, needs: "unsynced" });
         }
-        let mut record = Record::new(Kind::Blocks, pg, place);
+        let mut record = Record::new(Kind::Blocks, pg, stack);
         runs.into_iter().for_each(|change| record.put(change));
         self.submit(record, Lane::Replication)
     }
 
     /// Whether these blocks of a chunk can be written without allocating space (S4).
-    pub fn has_room(&self, chunk: ChunkId, range: BlockRange) -> bool {
-        let Some(entry) = self.chunks.get(&place_of(chunk)) else { return false };
+    pub fn is_allocated(&self, chunk: ChunkId, range: BlockRange) -> bool {
+        let Some(entry) = self.chunks.get(&stack_of(chunk)) else { return false };
         if chunk.layer == LayerId(0) {
             return entry.claimed;
         }
-        let layer = entry.shown().layers.as_ref().and_then(|layers| layers.find(chunk.layer));
+        let layer = entry.visible().layers.as_ref().and_then(|layers| layers.find(chunk.layer));
         layer.is_some_and(|layer| range.blocks().all(|block| layer.find(block).is_some()))
     }
 
     /// Reserves `blocks` slots for layers above 0, leaving `keep` units free. Returns `false` if there is no space.
     /// Each write has its own reservation, released when the write is applied or abandoned (L14). Not persisted.
     pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
-        let more = self.packed.units_owed(blocks).saturating_sub(self.space.promised);
+        let more = self.packed.units_needed(blocks).saturating_sub(self.space.for_slots);
         if more > 0 && self.space.available() < more + keep {
             return false;
         }
-        self.packed.promise(pg, blocks);
-        self.balance();
+        self.packed.reserve(pg, blocks);
+        self.update_reserved_units();
         true
     }
 
     /// Releases `blocks` slots reserved by [`Self::reserve_blocks`], or all of the PG's if `None`.
     pub fn release_blocks(&mut self, pg: PgId, blocks: Option<usize>) {
         self.packed.release(pg, blocks);
-        self.balance();
+        self.update_reserved_units();
     }
 
     /// Recomputes how many free units are needed for reserved slots that do not fit into existing packed units.
-    pub(super) const fn balance(&mut self) {
-        self.space.promised = self.packed.units_owed(0);
+    pub(super) const fn update_reserved_units(&mut self) {
+        self.space.for_slots = self.packed.units_needed(0);
     }
 
-    /// Merges layers that `trees` treats as one, in up to `most` chunk stacks after `after`. Returns the last stack
+    /// Merges layers that `trees` treats as one, in up to `limit` chunk stacks after `after`. Returns the last stack
     /// examined, or `None` at the end. All servers must know the trees (L11). Skips unsynced stacks and those for which
     /// `stays` is true.
     ///
@@ -168,10 +168,10 @@ impl Store {
         trees: impl Fn(VtreeId) -> Option<&'a Tree>,
         stays: impl Fn(PgId, ChunkId) -> bool,
         after: Option<ChunkId>,
-        most: usize,
+        limit: usize,
     ) -> Result<Option<ChunkId>, ApplyError> {
         let (mut last, mut looked) = (after, 0);
-        while looked < most {
+        while looked < limit {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
             let Some((id, entry)) = self.chunks.range((from, Bound::Unbounded)).next() else { return Ok(None) };
             let Some(tree) = trees(id.vtree).filter(|tree| !tree.gone.is_empty()) else {
@@ -181,7 +181,7 @@ impl Store {
             };
             (last, looked) = (Some(*id), looked + 1);
             let dropping = self.pgs.get(&entry.pg).is_some_and(|pg| pg.dropping);
-            let merges = merges(tree, entry.shown(), id.index);
+            let merges = merges(tree, entry.visible(), id.index);
             // A pending layer 0 write may still move the chunk to another unit.
             let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
             if merges.is_empty()
@@ -193,25 +193,25 @@ impl Store {
                 continue;
             }
             let mut record = Record::new(Kind::Blocks, entry.pg, *id);
-            record.above = Some(Box::new(Above { merges, ..Above::default() }));
+            record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
             self.submit(record, Lane::Replication)?;
         }
         Ok(last)
     }
 
     /// Returns the digests of a chunk stack's live layers, including pending changes.
-    pub fn sums(&self, place: ChunkId, tree: &Tree) -> Vec<LayerSums> {
-        let Some(entry) = self.chunks.get(&place) else { return Vec::new() };
+    pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
+        let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
         let mut all = entry.with_pending();
-        let merges = merges(tree, &all, place.index);
+        let merges = merges(tree, &all, stack.index);
         if !merges.is_empty() {
-            let mut record = Record::new(Kind::Blocks, entry.pg, place);
-            record.above = Some(Box::new(Above { merges, ..Above::default() }));
-            all.fold(&record, None, 0, &mut Vec::new());
+            let mut record = Record::new(Kind::Blocks, entry.pg, stack);
+            record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
+            all.apply(&record, None, 0, &mut Vec::new());
         }
-        let living = |layer| match tree.counts(layer) {
-            Counts::As(living) => living,
-            Counts::OfNobody | Counts::Newer => layer,
+        let living = |layer| match tree.resolve(layer) {
+            LayerResolution::Live(living) => living,
+            LayerResolution::Unreferenced | LayerResolution::Newer => layer,
         };
         let base = all.checksums.iter().map(|checksums| LayerSums {
             layer: living(LayerId(0)),
@@ -224,10 +224,10 @@ impl Store {
             // Replicas that merged at other times may have extra zero markers, so count only those that hide data. For
             // a layer that the tree does not know yet this cannot be decided, so count all.
             let mut zeroed = layer.zeroed;
-            if tree.counts(layer.number) != Counts::Newer {
-                zeroed.intersect(&all.written_below(&tree.view(living), layer.number, place.index));
+            if tree.resolve(layer.number) != LayerResolution::Newer {
+                zeroed.intersect(&all.written_below(&tree.view(living), layer.number, stack.index));
             }
-            let sums = layer.held().iter().map(|held| held.checksum).collect();
+            let sums = layer.mappings().iter().map(|held| held.checksum).collect();
             LayerSums { layer: living, written: layer.written().0, zeroed: zeroed.0, sums }
         });
         let says = |sums: &LayerSums| (sums.written, sums.zeroed) != ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
@@ -237,8 +237,8 @@ impl Store {
     }
 
     /// Lists a chunk stack's layers in ascending order, including pending changes.
-    pub fn layers_of(&self, place: ChunkId) -> Vec<LayerId> {
-        let Some(entry) = self.chunks.get(&place) else { return Vec::new() };
+    pub fn layers_of(&self, stack: ChunkId) -> Vec<LayerId> {
+        let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
         let all = entry.with_pending();
         let base = (!all.written.is_empty()).then_some(LayerId(0));
         base.into_iter().chain(all.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
@@ -246,9 +246,9 @@ impl Store {
 
     /// Returns the layer that supplies a block in `view` and the block's checksum, or `None` if the block reads as
     /// zeros.
-    pub fn holder(&self, view: &View, place: ChunkId, block: u16) -> Option<(LayerId, u32)> {
-        let all = self.chunks.get(&place)?.with_pending();
-        let sees = |layer| block < view.blocks(layer, place.index);
+    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Option<(LayerId, u32)> {
+        let all = self.chunks.get(&stack)?.with_pending();
+        let sees = |layer| block < view.blocks(layer, stack.index);
         let mut above = all.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number));
         if let Some(layer) = above.find(|layer| layer.zeroed.contains(block) || layer.find(block).is_some()) {
             return Some((layer.number, layer.find(block)?.checksum));
@@ -259,81 +259,81 @@ impl Store {
 
     /// Assigns a slot to each block that the record writes above layer 0: its existing slot, or a free one. Returns the
     /// newly allocated slots (S4).
-    pub(super) fn find_spots(&mut self, record: &mut Record) -> Result<Vec<Spot>, ApplyError> {
-        let Some(above) = record.above.as_mut().filter(|above| above.spots.is_empty()) else { return Ok(Vec::new()) };
+    pub(super) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
+        let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
-        let layers = self.chunks.get(&record.chunk).and_then(|entry| entry.shown().layers.as_ref());
+        let layers = self.chunks.get(&record.chunk).and_then(|entry| entry.visible().layers.as_ref());
         let known = |layer| layers.and_then(|layers| layers.find(layer));
         let data = above.runs.iter().filter(|change| change.run.data.is_some());
-        let spots: Vec<_> = data
+        let slots: Vec<_> = data
             .flat_map(|change| {
                 let layer = known(change.layer);
-                change.run.blocks.blocks().map(move |block| layer?.find(block).map(Held::spot))
+                change.run.blocks.blocks().map(move |block| layer?.find(block).map(BlockMapping::slot))
             })
             .collect();
-        let missing = spots.iter().filter(|spot| spot.is_none()).count();
-        let owed = self.packed.units_owed(missing).saturating_sub(self.space.promised);
+        let missing = slots.iter().filter(|slot| slot.is_none()).count();
+        let owed = self.packed.units_needed(missing).saturating_sub(self.space.for_slots);
         if missing > 0 && owed > self.space.available() {
             return Err(no_space);
         }
         // The units taken below may be ones held for slot reservations. The check above ensures that those reservations
         // still fit.
-        self.space.promised = 0;
+        self.space.for_slots = 0;
         while self.packed.count() < missing {
             // Use an id that has no reservation, so that a unit reserved for layer 0 is not consumed.
             let chunk = ChunkId { layer: LayerId(u32::MAX), ..record.chunk };
-            let Some(unit) = self.space.take(record.pg, chunk) else {
-                self.balance();
+            let Some(unit) = self.space.allocate(record.pg, chunk) else {
+                self.update_reserved_units();
                 return Err(no_space);
             };
             self.packed.add(unit);
         }
-        self.balance();
-        if missing >= LARGE_BLOCKS && missing == spots.len() && above.runs.len() == 1 {
-            let mut stretch = self.packed.take_stretch(missing);
+        self.update_reserved_units();
+        if missing >= LARGE_BLOCKS && missing == slots.len() && above.runs.len() == 1 {
+            let mut stretch = self.packed.allocate_contiguous(missing);
             if stretch.is_empty()
                 && !self.space.is_below(CONTIGUOUS_ABOVE)
-                && let Some(unit) = self.space.take_spare()
+                && let Some(unit) = self.space.allocate_optional()
             {
                 self.packed.add(unit);
-                stretch = self.packed.take_stretch(missing);
+                stretch = self.packed.allocate_contiguous(missing);
             }
             if !stretch.is_empty() {
-                (above.spots, above.is_stretch) = (stretch.clone(), true);
-                self.balance();
+                (above.slots, above.is_contiguous) = (stretch.clone(), true);
+                self.update_reserved_units();
                 return Ok(stretch);
             }
         }
         let mut fresh = Vec::with_capacity(missing);
-        for spot in spots {
-            let spot = spot.or_else(|| {
-                let spot = self.packed.take()?;
-                fresh.push(spot);
-                Some(spot)
+        for slot in slots {
+            let slot = slot.or_else(|| {
+                let slot = self.packed.allocate()?;
+                fresh.push(slot);
+                Some(slot)
             });
-            above.spots.extend(spot);
+            above.slots.extend(slot);
         }
-        self.balance();
+        self.update_reserved_units();
         Ok(fresh)
     }
 
     /// Frees the slots that were allocated for a change which was then refused.
-    pub(super) fn return_spots(&mut self, spots: Vec<Spot>) {
-        for spot in spots {
-            if self.packed.give_back(spot.unit, &spot.alone()) {
-                self.space.give_back(spot.unit, false);
+    pub(super) fn free_slots(&mut self, slots: Vec<BlockSlot>) {
+        for slot in slots {
+            if self.packed.deallocate(slot.unit, &slot.as_set()) {
+                self.space.deallocate(slot.unit, false);
             }
         }
-        self.balance();
+        self.update_reserved_units();
     }
 }
 
 impl Chunk {
     /// Returns a copy of the state with all pending changes applied.
     fn with_pending(&self) -> Stable {
-        let mut all = self.shown().clone();
-        if !self.is_shown() {
-            self.pending.iter().for_each(|pending| all.fold(&pending.record, None, 0, &mut Vec::new()));
+        let mut all = self.visible().clone();
+        if !self.has_visible_copy() {
+            self.pending.iter().for_each(|pending| all.apply(&pending.record, None, 0, &mut Vec::new()));
         }
         all
     }
@@ -342,7 +342,7 @@ impl Chunk {
 impl Stable {
     /// Returns the blocks with data that `view` would show if `layer` and all layers above it were empty.
     fn written_below(&self, view: &View, layer: LayerId, index: ChunkIndex) -> BlockSet {
-        let seen = |layer| BlockRange::new(0, view.blocks(layer, index)).map_or(BlockSet::EMPTY, BlockSet::of);
+        let seen = |layer| BlockRange::new(0, view.blocks(layer, index)).map_or(BlockSet::EMPTY, BlockSet::from_range);
         let mut below = self.written;
         below.intersect(&seen(LayerId(0)));
         let layers = self.layers.iter().flat_map(|layers| &layers.all);
@@ -350,7 +350,7 @@ impl Stable {
             let (mut written, mut zeroed) = (lower.written(), lower.zeroed);
             written.intersect(&seen(lower.number));
             zeroed.intersect(&seen(lower.number));
-            below.intersect(&zeroed.others());
+            below.intersect(&zeroed.complement());
             below.add(&written);
         }
         below

@@ -1,6 +1,6 @@
 //! The layers above 0 of a chunk stack (one MiB of a volume tree). Chunks of volumes without snapshots have none.
 //!
-//! Layer 0 has its own unit, with block b at position b. Each block of another layer has a *block slot* (`Spot`) in a
+//! Layer 0 has its own unit, with block b at position b. Each block of another layer has a *block slot* (`BlockSlot`) in a
 //! packed unit, which holds blocks of many chunk stacks. So a block changed after a snapshot takes 4 KiB, and merging
 //! layers moves no data.
 //!
@@ -18,40 +18,40 @@ use pflex_proto::{
 
 use super::{
     blocks::BlockSet,
-    chunk::{Dirty, Freed, block_of},
-    record::{Above, UnitId},
+    chunk::{DirtyBlock, Freed, block_of},
+    record::{UnitId, UpperChanges},
 };
 
 /// A block slot: a 4 KiB position in a packed unit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Spot {
+pub(super) struct BlockSlot {
     pub(super) unit: UnitId,
     pub(super) at: u8,
 }
 
-impl Spot {
+impl BlockSlot {
     /// Returns a set that contains only this slot's position.
-    pub(super) fn alone(self) -> BlockSet {
-        let mut spots = BlockSet::EMPTY;
-        spots.insert(self.at.into());
-        spots
+    pub(super) fn as_set(self) -> BlockSet {
+        let mut slots = BlockSet::EMPTY;
+        slots.insert(self.at.into());
+        slots
     }
 }
 
 /// Maps a block of a layer to its slot and checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Held {
+pub(super) struct BlockMapping {
     pub(super) unit: UnitId,
     pub(super) checksum: u32,
     pub(super) block: u8,
     pub(super) at: u8,
 }
 
-const _: () = assert!(size_of::<Held>() == 12, "there may be 256 million of them for a TiB");
+const _: () = assert!(size_of::<BlockMapping>() == 12, "there may be 256 million of them for a TiB");
 
-impl Held {
-    pub(super) const fn spot(&self) -> Spot {
-        Spot { unit: self.unit, at: self.at }
+impl BlockMapping {
+    pub(super) const fn slot(&self) -> BlockSlot {
+        BlockSlot { unit: self.unit, at: self.at }
     }
 }
 
@@ -62,8 +62,8 @@ pub(super) struct Layer {
     /// Zero markers, which hide data of lower layers.
     pub(super) zeroed: BlockSet,
     /// The blocks with data, sorted by block index.
-    held: Vec<Held>,
-    /// Has the [`filter_bit`] of every block in `held`, and possibly more. Lets a read skip most layers without a cache
+    mappings: Vec<BlockMapping>,
+    /// Has the [`filter_bit`] of every block in `mappings`, and possibly more. Lets a read skip most layers without a cache
     /// miss for each list. Fits in the struct's padding.
     filter: u32,
 }
@@ -78,52 +78,52 @@ pub(super) struct Layers {
     /// Sorted by layer number.
     pub(super) all: Vec<Layer>,
     /// Blocks whose newest bytes are in the journal and in memory, but not in their slot yet.
-    pub(super) overlay: BTreeMap<Spot, Dirty>,
+    pub(super) overlay: BTreeMap<BlockSlot, DirtyBlock>,
 }
 
 impl Layer {
     const fn new(number: LayerId) -> Self {
-        Self { number, zeroed: BlockSet::EMPTY, held: Vec::new(), filter: 0 }
+        Self { number, zeroed: BlockSet::EMPTY, mappings: Vec::new(), filter: 0 }
     }
 
-    pub(super) fn find(&self, block: u16) -> Option<&Held> {
+    pub(super) fn find(&self, block: u16) -> Option<&BlockMapping> {
         if self.filter & filter_bit(block) == 0 {
             return None;
         }
-        self.held.binary_search_by_key(&block, |held| held.block.into()).ok().map(|at| &self.held[at])
+        self.mappings.binary_search_by_key(&block, |mapping| mapping.block.into()).ok().map(|at| &self.mappings[at])
     }
 
-    pub(super) fn held(&self) -> &[Held] {
-        &self.held
+    pub(super) fn mappings(&self) -> &[BlockMapping] {
+        &self.mappings
     }
 
     pub(super) fn written(&self) -> BlockSet {
         let mut written = BlockSet::EMPTY;
-        self.held.iter().for_each(|held| written.insert(held.block.into()));
+        self.mappings.iter().for_each(|mapping| written.insert(mapping.block.into()));
         written
     }
 
     /// Whether this layer has data or a zero marker for the block.
-    pub(super) fn says(&self, block: u16) -> bool {
+    pub(super) fn has_entry(&self, block: u16) -> bool {
         self.zeroed.contains(block) || self.find(block).is_some()
     }
 
     /// Inserts a block mapping and returns the one that it replaces.
-    fn put(&mut self, held: Held) -> Option<Held> {
-        self.zeroed.remove(held.block.into());
-        self.filter |= filter_bit(held.block.into());
-        match self.held.binary_search_by_key(&held.block, |held| held.block) {
-            Ok(at) => Some(std::mem::replace(&mut self.held[at], held)),
+    fn insert(&mut self, mapping: BlockMapping) -> Option<BlockMapping> {
+        self.zeroed.remove(mapping.block.into());
+        self.filter |= filter_bit(mapping.block.into());
+        match self.mappings.binary_search_by_key(&mapping.block, |mapping| mapping.block) {
+            Ok(at) => Some(std::mem::replace(&mut self.mappings[at], mapping)),
             Err(at) => {
-                self.held.insert(at, held);
+                self.mappings.insert(at, mapping);
                 None
             }
         }
     }
 
-    fn take(&mut self, block: u16) -> Option<Held> {
-        let at = self.held.binary_search_by_key(&block, |held| held.block.into()).ok()?;
-        Some(self.held.remove(at))
+    fn remove(&mut self, block: u16) -> Option<BlockMapping> {
+        let at = self.mappings.binary_search_by_key(&block, |mapping| mapping.block.into()).ok()?;
+        Some(self.mappings.remove(at))
     }
 }
 
@@ -132,7 +132,7 @@ impl Layers {
         self.all.binary_search_by_key(&number, |layer| layer.number).ok().map(|at| &self.all[at])
     }
 
-    fn get(&mut self, number: LayerId) -> &mut Layer {
+    fn get_or_insert(&mut self, number: LayerId) -> &mut Layer {
         let at = self.all.binary_search_by_key(&number, |layer| layer.number).unwrap_or_else(|at| {
             self.all.insert(at, Layer::new(number));
             at
@@ -141,28 +141,28 @@ impl Layers {
     }
 
     /// Writes, zeroes or unmaps blocks according to a record. `placed` means that the data is already in its slots.
-    pub(super) fn write(&mut self, above: &Above, placed: bool, record: u64, freed: &mut Vec<Freed>) {
-        let mut spots = above.spots.iter();
+    pub(super) fn write(&mut self, above: &UpperChanges, placed: bool, record: u64, freed: &mut Vec<Freed>) {
+        let mut slots = above.slots.iter();
         for change in &above.runs {
             for (index, block) in change.run.blocks.blocks().enumerate() {
-                let layer = self.get(change.layer);
+                let layer = self.get_or_insert(change.layer);
                 let Some(data) = &change.run.data else {
-                    let before = layer.take(block);
-                    if change.hides {
+                    let before = layer.remove(block);
+                    if change.is_zero_marker {
                         layer.zeroed.insert(block)
                     } else {
                         layer.zeroed.remove(block)
                     }
-                    self.let_go(before, freed);
+                    self.release(before, freed);
                     continue;
                 };
-                let Some(spot) = spots.next() else { return };
+                let Some(slot) = slots.next() else { return };
                 let checksum = change.run.checksums[index];
-                let held = Held { unit: spot.unit, at: spot.at, checksum, block: block as u8 };
-                let before = layer.put(held).filter(|before| before.spot() != *spot);
-                self.let_go(before, freed);
+                let mapping = BlockMapping { unit: slot.unit, at: slot.at, checksum, block: block as u8 };
+                let before = layer.insert(mapping).filter(|before| before.slot() != *slot);
+                self.release(before, freed);
                 if !placed {
-                    self.overlay.insert(*spot, Dirty { data: block_of(data, index), record });
+                    self.overlay.insert(*slot, DirtyBlock { data: block_of(data, index), record });
                 }
             }
         }
@@ -174,69 +174,69 @@ impl Layers {
         let Ok(at) = self.all.binary_search_by_key(&merge.from, |layer| layer.number) else { return };
         let from = self.all.remove(at);
         let Some(number) = merge.into else {
-            return from.held.into_iter().for_each(|held| self.let_go(Some(held), freed));
+            return from.mappings.into_iter().for_each(|mapping| self.release(Some(mapping), freed));
         };
-        let into = self.get(number);
+        let into = self.get_or_insert(number);
         let mut superseded = Vec::new();
         for block in from.zeroed.iter().filter(|block| *block < merge.end) {
-            if !into.says(block) {
+            if !into.has_entry(block) {
                 into.zeroed.insert(block);
             }
         }
-        for held in from.held {
-            let block = u16::from(held.block);
+        for mapping in from.mappings {
+            let block = u16::from(mapping.block);
             #[cfg(test)]
             if super::tests::is_planted(super::tests::Bug::MergeOverNewer) {
-                superseded.extend(into.put(held));
+                superseded.extend(into.insert(mapping));
                 continue;
             }
-            if block >= merge.end || into.says(block) {
-                superseded.push(held);
+            if block >= merge.end || into.has_entry(block) {
+                superseded.push(mapping);
             } else {
-                into.put(held);
+                into.insert(mapping);
             }
         }
-        superseded.into_iter().for_each(|held| self.let_go(Some(held), freed));
+        superseded.into_iter().for_each(|mapping| self.release(Some(mapping), freed));
     }
 
     /// Inserts layer 0, whose unit becomes a packed unit, into the list so that it can be merged.
-    pub(super) fn take_base(&mut self, held: Vec<Held>, overlay: BTreeMap<u16, Dirty>, unit: UnitId) {
+    pub(super) fn adopt_base(&mut self, mappings: Vec<BlockMapping>, overlay: BTreeMap<u16, DirtyBlock>, unit: UnitId) {
         debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is in the list only during a merge");
-        self.all.insert(0, Layer { held, filter: u32::MAX, ..Layer::new(LayerId(0)) });
-        let spot = |block| Spot { unit, at: block as u8 };
-        self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (spot(block), dirty)));
+        self.all.insert(0, Layer { mappings, filter: u32::MAX, ..Layer::new(LayerId(0)) });
+        let slot = |block| BlockSlot { unit, at: block as u8 };
+        self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (slot(block), dirty)));
     }
 
     /// Drops zero markers that hide no data, and empty layers. `below` is the set of written blocks of layer 0.
-    pub(super) fn tidy(&mut self, below: &BlockSet) {
+    pub(super) fn prune(&mut self, below: &BlockSet) {
         let mut below = *below;
         for layer in &mut self.all {
             layer.zeroed.intersect(&below);
-            layer.held.iter().for_each(|held| below.insert(held.block.into()));
+            layer.mappings.iter().for_each(|mapping| below.insert(mapping.block.into()));
         }
-        self.all.retain(|layer| !layer.held.is_empty() || !layer.zeroed.is_empty());
+        self.all.retain(|layer| !layer.mappings.is_empty() || !layer.zeroed.is_empty());
     }
 
-    /// Frees the spare capacity of the lists, like `Chunk::rest`.
-    pub(super) fn rest(&mut self) {
+    /// Frees the spare capacity of the lists, like `Chunk::shrink_to_fit`.
+    pub(super) fn shrink_to_fit(&mut self) {
         if self.overlay.is_empty() {
             self.overlay = BTreeMap::new();
         }
         for layer in &mut self.all {
-            layer.held.shrink_to_fit();
+            layer.mappings.shrink_to_fit();
         }
     }
 
     pub(super) fn free(&mut self, freed: &mut Vec<Freed>) {
         for layer in std::mem::take(&mut self.all) {
-            layer.held.into_iter().for_each(|held| self.let_go(Some(held), freed));
+            layer.mappings.into_iter().for_each(|mapping| self.release(Some(mapping), freed));
         }
     }
 
-    fn let_go(&mut self, held: Option<Held>, freed: &mut Vec<Freed>) {
-        if let Some(held) = held {
-            self.overlay.remove(&held.spot());
-            free_spot(held.spot(), freed);
+    fn release(&mut self, mapping: Option<BlockMapping>, freed: &mut Vec<Freed>) {
+        if let Some(mapping) = mapping {
+            self.overlay.remove(&mapping.slot());
+            free_slot(mapping.slot(), freed);
         }
     }
 
@@ -247,11 +247,11 @@ impl Layers {
         for layer in &self.all {
             layer.number.encode(out);
             layer.zeroed.0.iter().for_each(|word| word.encode(out));
-            (layer.held.len() as u32).encode(out);
-            for held in &layer.held {
-                out.extend([held.block, held.at]);
-                held.unit.0.encode(out);
-                held.checksum.encode(out);
+            (layer.mappings.len() as u32).encode(out);
+            for mapping in &layer.mappings {
+                out.extend([mapping.block, mapping.at]);
+                mapping.unit.0.encode(out);
+                mapping.checksum.encode(out);
             }
         }
     }
@@ -266,10 +266,10 @@ impl Layers {
             for _ in 0..reader.get::<u32>()? {
                 let (block, at): (u8, u8) = (reader.get()?, reader.get()?);
                 layer.filter |= filter_bit(block.into());
-                layer.held.push(Held { block, at, unit: UnitId(reader.get()?), checksum: reader.get()? });
+                layer.mappings.push(BlockMapping { block, at, unit: UnitId(reader.get()?), checksum: reader.get()? });
             }
             let last = layers.all.last().map_or(LayerId(0), |last: &Layer| last.number);
-            if layer.number <= last || !layer.held.is_sorted_by(|a, b| a.block < b.block) {
+            if layer.number <= last || !layer.mappings.is_sorted_by(|a, b| a.block < b.block) {
                 return Err(CodecError::BadTag { what: "order of layers", value: layer.number.0.into() });
             }
             layers.all.push(layer);
@@ -279,10 +279,10 @@ impl Layers {
 }
 
 /// Adds a slot to `freed`. Slots of the same unit share one entry, so that they are quarantined together.
-pub(super) fn free_spot(spot: Spot, freed: &mut Vec<Freed>) {
-    let same = freed.iter_mut().rev().find(|freed| freed.unit == spot.unit);
-    match same.and_then(|freed| freed.spots.as_mut()) {
-        Some(spots) => spots.insert(spot.at.into()),
-        None => freed.push(Freed { unit: spot.unit, discard: true, spots: Some(Box::new(spot.alone())) }),
+pub(super) fn free_slot(slot: BlockSlot, freed: &mut Vec<Freed>) {
+    let same = freed.iter_mut().rev().find(|freed| freed.unit == slot.unit);
+    match same.and_then(|freed| freed.slots.as_mut()) {
+        Some(slots) => slots.insert(slot.at.into()),
+        None => freed.push(Freed { unit: slot.unit, discard: true, slots: Some(Box::new(slot.as_set())) }),
     }
 }

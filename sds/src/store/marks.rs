@@ -10,7 +10,7 @@ use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 use super::{DirtyKey, MetaTable, Store, checkpoint::persisted, meta::Batch, pg, pipeline::Event};
 
 /// Row limit of one commit; the same as for a checkpoint round.
-const MOST_ROWS: usize = 2048;
+const MAX_ROWS: usize = 2048;
 
 impl Store {
     /// Records a newer committed watermark. It is a hint, persisted with the next write or checkpoint, or when the
@@ -19,21 +19,21 @@ impl Store {
         if let Some(entry) = self.pgs.get_mut(&pg)
             && watermark > entry.visible.watermark().0
         {
-            entry.visible.note(watermark, volatility);
-            entry.durable.note(watermark, volatility);
+            entry.visible.raise_watermark(watermark, volatility);
+            entry.durable.raise_watermark(watermark, volatility);
             self.dirty.mark(DirtyKey::Pg(pg), self.pipeline.folded);
-            self.marked.insert(pg);
+            self.dirty_watermarks.insert(pg);
         }
     }
 
     /// Commits the rows of PGs whose watermark is only in memory. Called when the device is idle.
-    pub(super) fn persist_marks(&mut self) {
-        if self.marked.is_empty() || self.poison.is_some() {
+    pub(super) fn persist_watermarks(&mut self) {
+        if self.dirty_watermarks.is_empty() || self.poison.is_some() {
             return;
         }
         let mut batch = Batch::default();
-        for _ in 0..MOST_ROWS {
-            let Some(id) = self.marked.pop_first() else { break };
+        for _ in 0..MAX_ROWS {
+            let Some(id) = self.dirty_watermarks.pop_first() else { break };
             // Do not recreate the row of a PG that was dropped in the meantime.
             if let Some(pg) = self.pgs.get(&id).filter(|pg| !pg.dropping) {
                 batch.rows.push((MetaTable::Pgs, pg::row_key(id), Some(persisted(pg).encode_row(pg.record))));

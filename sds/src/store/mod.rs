@@ -70,22 +70,22 @@ use self::{
     pg::Pg,
     pipeline::{Event, Pipeline},
     ring::{Position, Ring},
-    sort::SortedPools,
-    space::Space,
+    sort::PoolSplits,
+    space::UnitAllocator,
 };
 pub use self::{
-    config::RememberedConfig,
+    config::PersistedConfig,
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
     layered::LayerSums,
     meta::{Batch, Committed, LocalDb, MetaStore, Rows, Table},
     open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
-    place::{Place, Viewer},
+    place::{ChunkStack, VolumeAccumulator},
     read::Read,
-    sort::{Sorting, was},
+    sort::{PoolPgCount, parent_pg},
     superblock::{Geometry, Superblock},
     types::*,
 };
-use crate::device::{Device, Meter};
+use crate::device::{Device, LatencyMeter};
 
 /// Identifies a metadata row that a checkpoint persists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -131,15 +131,15 @@ impl DirtyIndex {
 /// The journaled chunk store of one device.
 pub struct Store {
     device: Arc<dyn Device>,
-    meter: Arc<Meter>,
+    meter: Arc<LatencyMeter>,
     meta: Arc<dyn MetaStore>,
     superblock: Superblock,
     /// Boxed because nearly half of the slots in a B-tree's nodes are empty.
     chunks: BTreeMap<ChunkId, Box<Chunk>>,
     pgs: BTreeMap<PgId, Pg>,
-    sorted: SortedPools,
-    space: Space,
-    packed: packed::Packed,
+    splits: PoolSplits,
+    space: UnitAllocator,
+    packed: packed::SlotAllocator,
     /// Number of layers above 0, summed over all chunk stacks.
     layers: usize,
     /// Number of blocks that compaction is reading in order to relocate them.
@@ -147,11 +147,11 @@ pub struct Store {
     ring: Ring,
     dirty: DirtyIndex,
     /// PGs whose latest watermark is only in memory.
-    marked: BTreeSet<PgId>,
+    dirty_watermarks: BTreeSet<PgId>,
     pipeline: Pipeline,
     checkpoint: checkpoint::Checkpoint,
-    notes: note::Notes,
-    readers: read::Readers,
+    progress: note::ProgressCounters,
+    readers: read::ReadPins,
     events: mpsc::UnboundedReceiver<Event>,
     /// Cloned into IO completion callbacks. The channel is unbounded, but each operation in flight sends one event and
     /// those operations are bounded.
@@ -164,7 +164,7 @@ pub struct Store {
 
 /// Progress of [`Store::drop_some`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Dropped {
+pub enum DropProgress {
     /// Removal of some chunks was submitted; call again.
     Some,
     /// Removal of the PG itself was submitted and is not durable yet.
@@ -187,7 +187,7 @@ pub struct Stats {
     /// Units that are not used, reserved or quarantined.
     pub units_available: u32,
     /// Unused units for which the underlying file system has no space.
-    pub units_refused: u32,
+    pub units_unbacked: u32,
     /// Units reserved by `reserve`.
     pub units_reserved: u32,
     /// Released units that cannot be reused yet.
@@ -211,7 +211,7 @@ pub struct Stats {
     /// Checkpoints done since the open.
     pub checkpoints: u64,
     /// Journal groups written since the open.
-    pub groups: u64,
+    pub journal_groups: u64,
     /// Changes in those journal groups.
     pub grouped_changes: u64,
     /// Durable journal groups, over all incarnations since the device was last empty (S26).

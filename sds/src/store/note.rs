@@ -1,7 +1,7 @@
 //! Rollback detection between a device's journal and `sds_local.db`. Each records the other's progress, which reveals
 //! that one of them was restored from a snapshot or lost writes that its disk had acknowledged.
 //!
-//! Every metadata batch includes a progress record (`Note`): the batch's number and the newest durable journal group.
+//! Every metadata batch includes a progress record (`ProgressRecord`): the batch's number and the newest durable journal group.
 //! While the journal is being written and no other batch is committed, a progress record is committed on its own about
 //! once a second. Every journal group's header records how many batches were durable when it was written, at no extra
 //! cost.
@@ -10,7 +10,7 @@
 //! than that record. Two losses go undetected: journal groups since the last progress record (about one second), and
 //! batches after the last journal group.
 //!
-//! Row in `notes`: format u8, generation u64, batches u64, journal group u64. A device of an earlier release has no row
+//! Row in `progress`: format u8, generation u64, batches u64, journal group u64. A device of an earlier release has no row
 //! and a batch count of zero in its journal, so both checks pass.
 
 use std::sync::{
@@ -30,7 +30,7 @@ const ROW_FORMAT: u8 = 1;
 
 /// The progress record that is stored with each metadata batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Note {
+pub(super) struct ProgressRecord {
     /// The store's generation, as in the device row. A record of another generation is ignored.
     pub(super) generation: u64,
     /// Batches committed, this one included.
@@ -39,7 +39,7 @@ pub(super) struct Note {
     pub(super) group: u64,
 }
 
-impl Note {
+impl ProgressRecord {
     fn encode_row(&self) -> Vec<u8> {
         let mut out = vec![ROW_FORMAT];
         [self.generation, self.batches, self.group].iter().for_each(|number| number.encode(&mut out));
@@ -84,17 +84,17 @@ impl Note {
 
 /// Counters from which the next progress record is built.
 #[derive(Debug)]
-pub(super) struct Notes {
-    asked: AtomicU64,
+pub(super) struct ProgressCounters {
+    submitted: AtomicU64,
     committed: Arc<AtomicU64>,
-    noted_group: AtomicU64,
+    recorded_group: AtomicU64,
 }
 
-impl Notes {
+impl ProgressCounters {
     /// Continues from the progress record that was found at open.
-    pub(super) fn after(note: Note) -> Self {
-        let Note { batches, group, .. } = note;
-        Self { asked: batches.into(), committed: Arc::new(batches.into()), noted_group: group.into() }
+    pub(super) fn resume(note: ProgressRecord) -> Self {
+        let ProgressRecord { batches, group, .. } = note;
+        Self { submitted: batches.into(), committed: Arc::new(batches.into()), recorded_group: group.into() }
     }
 
     /// Returns the number of durable batches.
@@ -108,11 +108,11 @@ impl Store {
     /// Batches commit in call order.
     pub(super) fn commit(&self, mut batch: Batch, done: Committed) {
         let group = self.durable_group();
-        let batches = self.notes.asked.fetch_add(1, Ordering::Relaxed) + 1;
-        let note = Note { generation: self.superblock.generation, batches, group };
+        let batches = self.progress.submitted.fetch_add(1, Ordering::Relaxed) + 1;
+        let note = ProgressRecord { generation: self.superblock.generation, batches, group };
         batch.rows.push((Table::Notes, Vec::new(), Some(note.encode_row())));
-        self.notes.noted_group.store(group, Ordering::Relaxed);
-        let committed = Arc::clone(&self.notes.committed);
+        self.progress.recorded_group.store(group, Ordering::Relaxed);
+        let committed = Arc::clone(&self.progress.committed);
         let done = move |result: Result<(), _>| {
             if result.is_ok() {
                 committed.store(batches, Ordering::Release);
@@ -122,9 +122,9 @@ impl Store {
         self.meta.commit(self.superblock.uuid, batch, Box::new(done));
     }
 
-    /// Commits a progress record if the journal has advanced. Runs about once a second, from [`Self::use_rest`].
-    pub(super) fn note_journal(&self) {
-        if self.poison.is_none() && self.durable_group() > self.notes.noted_group.load(Ordering::Relaxed) {
+    /// Commits a progress record if the journal has advanced. Runs about once a second, from [`Self::housekeeping`].
+    pub(super) fn record_journal_progress(&self) {
+        if self.poison.is_none() && self.durable_group() > self.progress.recorded_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();
             self.commit(Batch::default(), Box::new(move |result| drop(sender.send(Event::Noted(result)))));
         }
@@ -133,7 +133,7 @@ impl Store {
     /// Returns the sequence number of the newest durable journal group, or 0 if none was ever written.
     fn durable_group(&self) -> u64 {
         #[cfg(test)]
-        if super::tests::is_planted(super::tests::Bug::NoteWhatIsUnderWay) {
+        if super::tests::is_planted(super::tests::Bug::RecordInFlightProgress) {
             return self.ring.head.sequence - 1;
         }
         self.pipeline.folded.sequence - 1

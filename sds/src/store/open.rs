@@ -24,22 +24,22 @@ use super::{
     Geometry, MetaTable, Store, Superblock,
     checkpoint::{Checkpoint, device_row},
     chunk::Chunk,
-    config::RememberedConfig,
+    config::PersistedConfig,
     error::OpenError,
-    layers::Held,
-    meta::{Batch, MetaStore, commit_now},
-    note::Notes,
-    packed::Packed,
+    layers::BlockMapping,
+    meta::{Batch, MetaStore, commit_blocking},
+    note::ProgressCounters,
+    packed::SlotAllocator,
     pg::Pg,
     pipeline::Pipeline,
-    read::Readers,
+    read::ReadPins,
     recovered::{Recovered, codec, inconsistent, pg_of_key},
     ring::{Position, Ring},
-    sort::{SortedPools, Sorting},
-    space::Space,
+    sort::{PoolPgCount, PoolSplits},
+    space::UnitAllocator,
     types::{ChunkState, PgReport},
 };
-use crate::device::{Device, FileConfig, FileDevice, Label, Meter, TimedDevice};
+use crate::device::{Device, FileConfig, FileDevice, Label, LatencyMeter, TimedDevice};
 
 /// Parameters for formatting a device.
 #[derive(Clone, Copy, Debug)]
@@ -84,9 +84,9 @@ pub enum IfIncomplete {
     /// Refuse the device and leave it untouched.
     Refuse,
     /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (S13).
-    Empty,
+    Reinitialize,
     /// Use the device as it is if it is consistent but stale. An operator has accepted the loss of later writes (S26).
-    GoOn,
+    AcceptStale,
 }
 
 /// The state that was recovered when a device was opened.
@@ -95,21 +95,21 @@ pub struct OpenReport {
     /// The current superblock, with the new incarnation (S2).
     pub superblock: Superblock,
     /// The device was incomplete and has been reinitialised, so it joins empty (S13).
-    pub emptied: bool,
+    pub reinitialized: bool,
     /// Journal groups replayed.
     pub replayed_groups: u64,
     /// Every placement group known.
     pub pgs: Vec<PgReport>,
     /// The newest configuration of each PG that this device acted in (S19).
-    pub configs: Vec<(PgId, RememberedConfig)>,
+    pub configs: Vec<(PgId, PersistedConfig)>,
     /// The newest record of each tree with layers (L13).
     pub trees: Vec<KnownTree>,
     /// The PG count by which chunks are assigned to PGs, or `None` if not recorded yet.
-    pub sorting: Option<Sorting>,
+    pub pg_count: Option<PoolPgCount>,
 }
 
 impl Store {
-    /// Creates a device's files (see [`FileConfig::beside`]) and formats them. `size` is the total size; a block device
+    /// Creates a device's files (see [`FileConfig::default_layout`]) and formats them. `size` is the total size; a block device
     /// uses its own size instead. On failure the created files are removed.
     ///
     /// # Errors
@@ -131,7 +131,7 @@ impl Store {
                 Err(error) => return Err(error),
             }
         }
-        let geometry = Geometry::divide(size, config.journal_bytes.unwrap_or(Geometry::usual_journal(size)))?;
+        let geometry = Geometry::for_size(size, config.journal_bytes.unwrap_or(Geometry::default_journal_bytes(size)))?;
         let device = FileDevice::create(files, geometry.front_bytes(), geometry.total_bytes(), preallocate)
             .map_err(|source| OpenError::File { action: "create", path: files.path.clone(), source })?;
         let formatted = Self::format(&device, geometry, meta, config);
@@ -169,7 +169,7 @@ impl Store {
             generation: 1,
             incarnation: Incarnation(0),
             geometry,
-            emptied: false,
+            reinitialized: false,
             layered: false,
         };
         // Write the device row first: a superblock without one would be opened as a reinitialised device.
@@ -201,13 +201,13 @@ impl Store {
     ) -> Result<(Self, OpenReport), OpenError> {
         let (mut superblock, recovered) = match Self::recover(device.as_ref(), meta.as_ref(), &config) {
             Err(OpenError::Incomplete { superblock, .. })
-                if config.if_incomplete == IfIncomplete::Empty || !may_have_data(&superblock, &config) =>
+                if config.if_incomplete == IfIncomplete::Reinitialize || !may_have_data(&superblock, &config) =>
             {
-                Self::empty(device.as_ref(), meta.as_ref(), *superblock, &config)?
+                Self::reinitialize(device.as_ref(), meta.as_ref(), *superblock, &config)?
             }
             recovered => recovered?,
         };
-        let configs = known_configs(meta.as_ref(), superblock.uuid)?;
+        let configs = load_configs(meta.as_ref(), superblock.uuid)?;
         let trees = super::trees::load(meta.as_ref(), superblock.uuid)?;
         superblock.sequence += 1;
         // Exceed every registered incarnation, even when continuing with the files of an earlier one.
@@ -224,7 +224,7 @@ impl Store {
         config: &StoreConfig,
     ) -> Result<(Superblock, Recovered), OpenError> {
         let superblock = Superblock::read(device)?;
-        belongs_here(device, &superblock, config)?;
+        check_cluster_and_size(device, &superblock, config)?;
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(superblock), what };
         let row = device_row_of(meta, &superblock)?;
         if row.is_none() && superblock.sds != config.sds {
@@ -232,7 +232,7 @@ impl Store {
             return Err(OpenError::OtherServer { found: superblock.sds, expected: config.sds });
         }
         let id = superblock.device;
-        let may_be_older = config.if_incomplete == IfIncomplete::GoOn;
+        let may_be_older = config.if_incomplete == IfIncomplete::AcceptStale;
         if superblock.incarnation < config.registered && !may_be_older {
             return Err(incomplete(format!(
                 "its files are outdated and lack acknowledged writes: they are from incarnation {}, but device \
@@ -252,7 +252,7 @@ impl Store {
                 row.generation, superblock.generation
             )));
         }
-        let recovered = Recovered::load(device, meta, &superblock, row.tail, row.sorted)?;
+        let recovered = Recovered::load(device, meta, &superblock, row.tail, row.splits)?;
         if recovered.head.sequence < config.journal_groups && !may_be_older {
             return Err(incomplete(format!(
                 "its files are outdated and lack acknowledged writes: the journal of device {id} ends at group \
@@ -265,19 +265,19 @@ impl Store {
 
     /// Reinitialises a device under a new generation, which invalidates the old journal. The device row is written
     /// before the superblock, so a crash in between leaves the device incomplete again.
-    fn empty(
+    fn reinitialize(
         device: &dyn Device,
         meta: &dyn MetaStore,
         mut superblock: Superblock,
         config: &StoreConfig,
     ) -> Result<(Superblock, Recovered), OpenError> {
-        belongs_here(device, &superblock, config)?;
+        check_cluster_and_size(device, &superblock, config)?;
         let generation = device_row_of(meta, &superblock)?.map_or(0, |row| row.generation);
         superblock.generation = superblock.generation.max(generation) + 1;
         superblock.incarnation = superblock.incarnation.max(config.registered);
-        superblock.emptied = true;
+        superblock.reinitialized = true;
         clear_rows(meta, &superblock)?;
-        let recovered = Recovered::load(device, meta, &superblock, Position::START, SortedPools::default())?;
+        let recovered = Recovered::load(device, meta, &superblock, Position::START, PoolSplits::default())?;
         Ok((superblock, recovered))
     }
 
@@ -286,15 +286,16 @@ impl Store {
         meta: Arc<dyn MetaStore>,
         superblock: Superblock,
         recovered: Recovered,
-        configs: Vec<(PgId, RememberedConfig)>,
+        configs: Vec<(PgId, PersistedConfig)>,
         trees: Vec<KnownTree>,
     ) -> Result<(Self, OpenReport), OpenError> {
-        let Recovered { chunks, pgs, sorted, dirty, tail, head, next_record, groups, note } = recovered;
+        let Recovered { chunks, pgs, splits, dirty, tail, head, next_record, groups, progress } = recovered;
         let layers = chunks.values().filter_map(|(_, stable)| stable.layers.as_ref()).flat_map(|layers| &layers.all);
-        let (packed, packed_units) = Packed::new(layers.flat_map(|layer| layer.held()).map(Held::spot))
-            .map_err(|spot| inconsistent(format!("{spot:?} is used twice")))?;
+        let (packed, packed_units) =
+            SlotAllocator::new(layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot))
+                .map_err(|slot| inconsistent(format!("{slot:?} is used twice")))?;
         let used = chunks.values().filter_map(|(_, stable)| stable.unit).chain(packed_units);
-        let space = Space::new(superblock.geometry.units, device.is_thin(), used)
+        let space = UnitAllocator::new(superblock.geometry.units, device.is_thin(), used)
             .map_err(|unit| inconsistent(format!("{unit:?} is used twice or outside the device")))?;
         let (sender, events) = Self::events();
         let (device, meter) = TimedDevice::new(device);
@@ -306,18 +307,18 @@ impl Store {
             superblock,
             chunks: BTreeMap::new(),
             pgs,
-            sorted,
+            splits,
             space,
             packed,
             layers: chunks.values().map(|(_, stable)| stable.layers()).sum(),
             moving: 0,
             ring: Ring::new(&superblock.geometry, tail, head),
             dirty,
-            marked: BTreeSet::new(),
+            dirty_watermarks: BTreeSet::new(),
             pipeline: Pipeline::new(next_record, head),
             checkpoint: Checkpoint::default(),
-            notes: Notes::after(note),
-            readers: Readers::default(),
+            progress: ProgressCounters::resume(progress),
+            readers: ReadPins::default(),
             events,
             sender,
             awaits_readers: Arc::new(AtomicBool::new(false)),
@@ -330,9 +331,9 @@ impl Store {
             store.chunks.insert(id, Box::new(chunk));
         }
         let pgs = store.pgs.iter().map(|(id, pg)| pg_report(*id, pg)).collect();
-        let sorting = store.sorting();
-        let emptied = superblock.emptied;
-        Ok((store, OpenReport { superblock, emptied, replayed_groups: groups, pgs, configs, trees, sorting }))
+        let pg_count = store.pg_count();
+        let reinitialized = superblock.reinitialized;
+        Ok((store, OpenReport { superblock, reinitialized, replayed_groups: groups, pgs, configs, trees, pg_count }))
     }
 
     /// Returns the stored state of a PG, or `None` if the store does not have the PG.
@@ -350,7 +351,7 @@ impl Store {
     }
 
     /// Returns the device's latency meter.
-    pub fn meter(&self) -> Arc<Meter> {
+    pub fn meter(&self) -> Arc<LatencyMeter> {
         Arc::clone(&self.meter)
     }
 
@@ -360,19 +361,19 @@ impl Store {
     }
 
     /// Records that the MDM has registered this incarnation and knows of any reinitialisation: stores the assigned id
-    /// and clears `emptied`. Blocks for two small durable writes if the superblock changes, which is rare.
+    /// and clears `reinitialized`. Blocks for two small durable writes if the superblock changes, which is rare.
     ///
     /// # Errors
     /// When writing fails; the store is out of service then.
-    pub fn registered(&mut self, device: DeviceId) -> Result<(), OpenError> {
-        if self.superblock.device == device && !self.superblock.emptied {
+    pub fn mark_registered(&mut self, device: DeviceId) -> Result<(), OpenError> {
+        if self.superblock.device == device && !self.superblock.reinitialized {
             return Ok(());
         }
-        self.change_superblock(Superblock { device, emptied: false, ..self.superblock })
+        self.change_superblock(Superblock { device, reinitialized: false, ..self.superblock })
     }
 
     /// Upgrades the superblock to the layered format, so that earlier builds refuse the device instead of reading only
-    /// layer 0. Blocks like [`Self::registered`], once per device. The first change above layer 0 triggers it, because
+    /// layer 0. Blocks like [`Self::mark_registered`], once per device. The first change above layer 0 triggers it, because
     /// a joining replica can receive such writes before it learns of any snapshot.
     pub(super) fn allow_layers(&mut self) -> Result<(), OpenError> {
         if self.superblock.layered {
@@ -413,7 +414,7 @@ fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
 }
 
 /// Checks that the device belongs to this cluster and is as large as its superblock says.
-fn belongs_here(device: &dyn Device, superblock: &Superblock, config: &StoreConfig) -> Result<(), OpenError> {
+fn check_cluster_and_size(device: &dyn Device, superblock: &Superblock, config: &StoreConfig) -> Result<(), OpenError> {
     if superblock.cluster != config.cluster {
         return Err(OpenError::OtherCluster { found: superblock.cluster, expected: config.cluster });
     }
@@ -426,7 +427,7 @@ fn belongs_here(device: &dyn Device, superblock: &Superblock, config: &StoreConf
 
 /// Whether a device may hold acknowledged writes: it has registered, and was not reinitialised since.
 fn may_have_data(superblock: &Superblock, config: &StoreConfig) -> bool {
-    (superblock.device != DeviceId(0) || config.registered != Incarnation(0)) && !superblock.emptied
+    (superblock.device != DeviceId(0) || config.registered != Incarnation(0)) && !superblock.reinitialized
 }
 
 fn device_row_of(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Option<DeviceRow>, OpenError> {
@@ -441,15 +442,15 @@ fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenE
             batch.rows.push((table, key, None));
         }
     }
-    let row = device_row(superblock.generation, Position::START, &SortedPools::default());
+    let row = device_row(superblock.generation, Position::START, &PoolSplits::default());
     batch.rows.push((MetaTable::Devices, Vec::new(), Some(row)));
-    Ok(commit_now(meta, superblock.uuid, batch)?)
+    Ok(commit_blocking(meta, superblock.uuid, batch)?)
 }
 
 struct DeviceRow {
     generation: u64,
     tail: Position,
-    sorted: SortedPools,
+    splits: PoolSplits,
 }
 
 fn decode_device_row(row: &[u8]) -> Result<DeviceRow, CodecError> {
@@ -457,16 +458,16 @@ fn decode_device_row(row: &[u8]) -> Result<DeviceRow, CodecError> {
     let format: u8 = reader.get()?;
     let generation = reader.get()?;
     let tail = Position { lsn: reader.get()?, sequence: reader.get()? };
-    let sorted = SortedPools::decode(format, &mut reader)?;
+    let splits = PoolSplits::decode(format, &mut reader)?;
     reader.finish()?;
-    Ok(DeviceRow { generation, tail, sorted })
+    Ok(DeviceRow { generation, tail, splits })
 }
 
-fn known_configs(meta: &dyn MetaStore, uuid: DeviceUuid) -> Result<Vec<(PgId, RememberedConfig)>, OpenError> {
+fn load_configs(meta: &dyn MetaStore, uuid: DeviceUuid) -> Result<Vec<(PgId, PersistedConfig)>, OpenError> {
     let rows = meta.rows(uuid, MetaTable::Configs)?.into_iter();
     rows.map(|(key, row)| {
         let pg = pg_of_key(&key).ok_or_else(|| inconsistent(format!("configuration key {key:?}")))?;
-        Ok((pg, RememberedConfig::decode_row(&row).map_err(codec("configuration row"))?))
+        Ok((pg, PersistedConfig::decode_row(&row).map_err(codec("configuration row"))?))
     })
     .collect()
 }

@@ -7,42 +7,42 @@ use std::collections::BTreeMap;
 
 use pflex_proto::{geometry::BLOCKS_PER_CHUNK, ids::PgId};
 
-use super::{blocks::BlockSet, layers::Spot, record::UnitId};
+use super::{blocks::BlockSet, layers::BlockSlot, record::UnitId};
 
 pub(super) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
 
 /// Number of units searched for contiguous slots. The search covers the highest-numbered units, which are usually the
 /// newest and emptiest.
-const LOOKED_AT: usize = 8;
+const SEARCH_UNITS: usize = 8;
 
 /// The free and reserved slots of packed units. Full units are not tracked.
 #[derive(Debug, Default)]
-pub(super) struct Packed {
+pub(super) struct SlotAllocator {
     free: BTreeMap<UnitId, BlockSet>,
     /// Free slots of units that are being compacted. They are not allocated.
     emptying: BTreeMap<UnitId, BlockSet>,
     /// Number of slots in `free`.
     count: usize,
     /// Slots reserved for writes that are not ordered yet, per PG (S4).
-    promised: BTreeMap<PgId, usize>,
-    all_promised: usize,
+    reserved: BTreeMap<PgId, usize>,
+    total_reserved: usize,
 }
 
-impl Packed {
+impl SlotAllocator {
     /// Builds the allocator from the slots in use and returns it with all packed units. The error is a slot that is
     /// used twice.
-    pub(super) fn new(used: impl Iterator<Item = Spot>) -> Result<(Self, Vec<UnitId>), Spot> {
+    pub(super) fn new(used: impl Iterator<Item = BlockSlot>) -> Result<(Self, Vec<UnitId>), BlockSlot> {
         let mut units: BTreeMap<UnitId, BlockSet> = BTreeMap::new();
-        for spot in used {
-            let taken = units.entry(spot.unit).or_default();
-            if taken.contains(spot.at.into()) {
-                return Err(spot);
+        for slot in used {
+            let taken = units.entry(slot.unit).or_default();
+            if taken.contains(slot.at.into()) {
+                return Err(slot);
             }
-            taken.insert(spot.at.into());
+            taken.insert(slot.at.into());
         }
         let (mut packed, all) = (Self::default(), units.keys().copied().collect());
         for (unit, taken) in units {
-            packed.give_back(unit, &taken.others());
+            packed.deallocate(unit, &taken.complement());
         }
         Ok((packed, all))
     }
@@ -58,53 +58,53 @@ impl Packed {
     }
 
     /// Returns the number of allocatable slots that are not reserved.
-    const fn unpromised(&self) -> usize {
-        self.count.saturating_sub(self.all_promised)
+    const fn unreserved(&self) -> usize {
+        self.count.saturating_sub(self.total_reserved)
     }
 
     /// Returns how many free units are needed to honour all reservations plus `more` slots.
-    pub(super) const fn units_owed(&self, more: usize) -> usize {
-        (self.all_promised + more).saturating_sub(self.count).div_ceil(UNIT_BLOCKS)
+    pub(super) const fn units_needed(&self, more: usize) -> usize {
+        (self.total_reserved + more).saturating_sub(self.count).div_ceil(UNIT_BLOCKS)
     }
 
-    pub(super) fn promise(&mut self, pg: PgId, blocks: usize) {
-        *self.promised.entry(pg).or_default() += blocks;
-        self.all_promised += blocks;
+    pub(super) fn reserve(&mut self, pg: PgId, blocks: usize) {
+        *self.reserved.entry(pg).or_default() += blocks;
+        self.total_reserved += blocks;
     }
 
     /// Releases `blocks` reserved slots of a PG, or all of them if `None`.
     pub(super) fn release(&mut self, pg: PgId, blocks: Option<usize>) {
-        let Some(promised) = self.promised.get_mut(&pg) else { return };
+        let Some(promised) = self.reserved.get_mut(&pg) else { return };
         let blocks = blocks.unwrap_or(*promised).min(*promised);
         *promised -= blocks;
-        self.all_promised -= blocks;
+        self.total_reserved -= blocks;
         if *promised == 0 {
-            self.promised.remove(&pg);
+            self.reserved.remove(&pg);
         }
     }
 
     /// Turns a free unit into a packed unit. The caller must allocate from it at once.
     pub(super) fn add(&mut self, unit: UnitId) {
         self.count += UNIT_BLOCKS;
-        self.free.insert(unit, BlockSet::EMPTY.others());
+        self.free.insert(unit, BlockSet::EMPTY.complement());
     }
 
     /// Allocates the lowest free slot, so that consecutive calls return adjacent slots where possible.
-    pub(super) fn take(&mut self) -> Option<Spot> {
+    pub(super) fn allocate(&mut self) -> Option<BlockSlot> {
         let mut unit = self.free.first_entry()?;
         let at = unit.get().iter().next()?;
         unit.get_mut().remove(at);
         self.count -= 1;
-        let spot = Spot { unit: *unit.key(), at: at as u8 };
+        let slot = BlockSlot { unit: *unit.key(), at: at as u8 };
         if unit.get().is_empty() {
             unit.remove();
         }
-        Some(spot)
+        Some(slot)
     }
 
-    /// Allocates `count` contiguous slots in one of the last `LOOKED_AT` units. Returns an empty list if none has them.
-    pub(super) fn take_stretch(&mut self, count: usize) -> Vec<Spot> {
-        let found = self.free.iter_mut().rev().take(LOOKED_AT).find_map(|(unit, free)| {
+    /// Allocates `count` contiguous slots in one of the last `SEARCH_UNITS` units. Returns an empty list if none has them.
+    pub(super) fn allocate_contiguous(&mut self, count: usize) -> Vec<BlockSlot> {
+        let found = self.free.iter_mut().rev().take(SEARCH_UNITS).find_map(|(unit, free)| {
             let mut length = 0;
             let last = (0..UNIT_BLOCKS as u16).find(|at| {
                 length = if free.contains(*at) { length + 1 } else { 0 };
@@ -119,50 +119,50 @@ impl Packed {
         if is_full {
             self.free.remove(&unit);
         }
-        positions.map(|at| Spot { unit, at: at as u8 }).collect()
+        positions.map(|at| BlockSlot { unit, at: at as u8 }).collect()
     }
 
     /// Like `take`, but returns `None` if all free slots are reserved.
-    pub(super) fn take_unpromised(&mut self) -> Option<Spot> {
-        if self.unpromised() > 0 { self.take() } else { None }
+    pub(super) fn allocate_unreserved(&mut self) -> Option<BlockSlot> {
+        if self.unreserved() > 0 { self.allocate() } else { None }
     }
 
     /// Frees slots. Returns `true` if the whole unit is then free, in which case it stops being a packed unit.
-    pub(super) fn give_back(&mut self, unit: UnitId, spots: &BlockSet) -> bool {
-        if spots.is_empty() {
+    pub(super) fn deallocate(&mut self, unit: UnitId, slots: &BlockSet) -> bool {
+        if slots.is_empty() {
             return false;
         }
         let emptying = self.emptying.contains_key(&unit);
         let units = if emptying { &mut self.emptying } else { &mut self.free };
         let free = units.entry(unit).or_default();
-        debug_assert!(!free.intersects(spots), "a slot is freed only once");
-        free.add(spots);
-        let whole = free.others().is_empty();
+        debug_assert!(!free.intersects(slots), "a slot is freed only once");
+        free.add(slots);
+        let whole = free.complement().is_empty();
         if whole {
             units.remove(&unit);
         }
         if !emptying {
-            self.count += spots.len();
+            self.count += slots.len();
             self.count -= if whole { UNIT_BLOCKS } else { 0 };
         }
         whole
     }
 
-    /// Chooses up to `most` of the emptiest units to be emptied, among those with at least `min_free` free positions, as far as
+    /// Chooses up to `limit` of the emptiest units to be emptied, among those with at least `min_free` free positions, as far as
     /// the other units have space for their blocks. Replaces the previous choice. Returns how many were chosen.
-    pub(super) fn choose(&mut self, most: usize, min_free: usize) -> usize {
+    pub(super) fn select_for_compaction(&mut self, limit: usize, min_free: usize) -> usize {
         for (unit, free) in std::mem::take(&mut self.emptying) {
             self.count += free.len();
             self.free.insert(unit, free);
         }
-        if most == 0 || self.unpromised() < UNIT_BLOCKS {
+        if limit == 0 || self.unreserved() < UNIT_BLOCKS {
             return 0;
         }
         let units = self.free.iter().map(|(unit, free)| (free.len(), *unit));
         let mut units: Vec<_> = units.filter(|(free, _)| *free >= min_free).collect();
         units.sort_unstable_by(|a, b| b.cmp(a));
-        let mut room = self.unpromised();
-        for (free, unit) in units.into_iter().take(most) {
+        let mut room = self.unreserved();
+        for (free, unit) in units.into_iter().take(limit) {
             // Each unit costs a whole unit of slots: its free slots become unusable, and its blocks need slots
             // elsewhere.
             if room < UNIT_BLOCKS {
@@ -176,7 +176,7 @@ impl Packed {
     }
 
     /// Whether a unit is being emptied by compaction.
-    pub(super) fn is_leaving(&self, unit: UnitId) -> bool {
+    pub(super) fn is_compacting(&self, unit: UnitId) -> bool {
         self.emptying.contains_key(&unit)
     }
 }

@@ -45,11 +45,11 @@ impl Operations {
         for (client, low_water) in &record.operations.low_waters {
             self.trim(*client, *low_water);
         }
-        if record.kind.is_of_chunk() {
+        if record.kind.is_chunk_change() {
             self.highest = highest(self.highest, record.version);
         }
         if record.kind == Kind::Write {
-            self.note(record.watermark, record.volatility);
+            self.raise_watermark(record.watermark, record.volatility);
         }
     }
 
@@ -78,7 +78,7 @@ impl Operations {
     }
 
     /// Raises the watermark. Only [`Kind::ReplaceOperations`] can lower it.
-    pub(super) fn note(&mut self, watermark: Sequence, volatility: VolatilityId) {
+    pub(super) fn raise_watermark(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
             self.watermark = watermark;
             self.volatility = volatility;

@@ -21,7 +21,7 @@ use super::{
     DirtyKey, Stats, Store,
     blocks::BlockSet,
     chunk::Freed,
-    compact::Moving,
+    compact::Relocation,
     error::{MetaError, Poison},
     record::{Kind, Record, UnitId},
     ring::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
@@ -30,7 +30,7 @@ use super::{
 use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
 
 /// Limit on direct writes in flight. Bounds memory and reserved ring space (up to 1 MiB each until synced).
-const MAX_PLACING: usize = 16;
+const MAX_DIRECT_WRITES: usize = 16;
 
 /// The completion of an asynchronous operation. Callbacks only report; the owner's thread makes all decisions.
 #[derive(Debug)]
@@ -43,8 +43,8 @@ pub(super) enum Event {
     MarksCommitted(Result<(), MetaError>),
     Noted(Result<(), MetaError>),
     Discarded(UnitId),
-    Backed(Result<(), DeviceError>),
-    Moving(Box<Moving>),
+    Preallocated(Result<(), DeviceError>),
+    Moving(Box<Relocation>),
     ReaderGone,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Work {
     pub(super) ticket: Ticket,
     pub(super) record: Arc<Record>,
     /// Ring bytes that the change needs; reserved when it leaves its lane.
-    pub(super) promised: u64,
+    pub(super) ring_bytes: u64,
     pub(super) lane: Lane,
 }
 
@@ -65,11 +65,11 @@ struct InFlight {
 }
 
 /// A large write that goes directly to the data area and is not synced yet.
-struct Placing {
+struct DirectWrite {
     work: Work,
     unit: UnitId,
     /// Device offset and length to evict from the page cache after the sync, if any.
-    unwanted: Option<(u64, u64)>,
+    to_evict: Option<(u64, u64)>,
 }
 
 /// A data sync in flight, and the writes that it makes durable.
@@ -86,7 +86,7 @@ pub(super) struct Pipeline {
     lanes: [VecDeque<Work>; 2],
     journal: VecDeque<(Work, Option<UnitId>)>,
     in_flight: Option<InFlight>,
-    placing: BTreeMap<Ticket, Placing>,
+    placing: BTreeMap<Ticket, DirectWrite>,
     /// Written to the data area, waiting for the next sync.
     placed: Vec<Ticket>,
     sync: Option<DataSync>,
@@ -135,7 +135,7 @@ impl Pipeline {
         Stats {
             waiting_changes: waiting,
             pending_changes: self.pending,
-            groups: self.groups,
+            journal_groups: self.groups,
             grouped_changes: self.grouped,
             ..Stats::default()
         }
@@ -163,30 +163,30 @@ impl Store {
         self.poll_progress(context, false)
     }
 
-    /// Like [`Self::poll_durable`], for an owner that may have more changes to submit. While [`Self::may_gather`] is
-    /// true, the journal write is deferred until [`Self::end_gathering`]. Returns ready, possibly with an empty list,
+    /// Like [`Self::poll_durable`], for an owner that may have more changes to submit. While [`Self::may_batch`] is
+    /// true, the journal write is deferred until [`Self::end_batching`]. Returns ready, possibly with an empty list,
     /// when a deferral begins, so that the owner never sleeps on a deferred write.
-    pub fn poll_gathering(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
+    pub fn poll_batching(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
         self.poll_progress(context, true)
     }
 
     /// Starts the deferred journal write, if there is one.
-    pub fn end_gathering(&mut self) {
-        if self.may_gather() {
+    pub fn end_batching(&mut self) {
+        if self.may_batch() {
             self.write_group();
         }
     }
 
     fn poll_progress(&mut self, context: &mut Context<'_>, gathers: bool) -> Poll<Result<Vec<Durable>, Poison>> {
-        let was_gathering = self.may_gather();
+        let was_gathering = self.may_batch();
         loop {
             while let Ok(event) = self.events.try_recv() {
-                self.take(event);
+                self.on_event(event);
             }
-            if self.poison.is_none() && !(gathers && self.may_gather()) {
+            if self.poison.is_none() && !(gathers && self.may_batch()) {
                 self.write_group();
             }
-            if !self.pipeline.completed.is_empty() || (self.may_gather() && !was_gathering) {
+            if !self.pipeline.completed.is_empty() || (self.may_batch() && !was_gathering) {
                 let completed = std::mem::take(&mut self.pipeline.completed);
                 return Poll::Ready(Ok(completed.into_iter().map(|(pg, through)| Durable { pg, through }).collect()));
             }
@@ -197,7 +197,7 @@ impl Store {
                 return Poll::Ready(Err(poison.clone()));
             }
             match self.events.poll_recv(context) {
-                Poll::Ready(Some(event)) => self.take(event),
+                Poll::Ready(Some(event)) => self.on_event(event),
                 // The store holds a sender itself, so the channel never ends.
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             }
@@ -206,7 +206,7 @@ impl Store {
 
     /// Whether a journal write could start but is worth deferring: the last group had several changes, so more are
     /// likely to arrive.
-    pub fn may_gather(&self) -> bool {
+    pub fn may_batch(&self) -> bool {
         let Pipeline { in_flight, journal, last_group, .. } = &self.pipeline;
         self.poison.is_none() && in_flight.is_none() && !journal.is_empty() && *last_group > 1
     }
@@ -226,7 +226,7 @@ impl Store {
     /// When the device went out of service.
     pub async fn close(mut self) -> Result<(), Poison> {
         self.checkpoint.set_forced();
-        self.settle();
+        self.advance();
         std::future::poll_fn(|context| {
             loop {
                 if let Some(poison) = &self.poison {
@@ -250,7 +250,7 @@ impl Store {
         self.poison.is_none() && self.pipeline.is_idle() && self.dirty.is_empty() && !self.checkpoint.is_active()
     }
 
-    fn take(&mut self, event: Event) {
+    fn on_event(&mut self, event: Event) {
         if self.poison.is_some() {
             return;
         }
@@ -262,10 +262,10 @@ impl Store {
             Event::MetaCommitted(Ok(())) => self.checkpoint_committed(),
             Event::Discarded(unit) => {
                 self.space.discarding -= 1;
-                self.space.give_back(unit, true);
+                self.space.deallocate(unit, true);
             }
-            Event::Backed(outcome) => {
-                if self.space.backed(outcome.is_ok())
+            Event::Preallocated(outcome) => {
+                if self.space.on_preallocated(outcome.is_ok())
                     && let Err(error) = outcome
                 {
                     tracing::warn!(device = %self.superblock.uuid, %error, "the device's file system is full");
@@ -281,7 +281,7 @@ impl Store {
                 self.fail("a metadata commit", error)
             }
         }
-        self.settle();
+        self.advance();
     }
 
     /// Poisons the store. IO in flight is abandoned; only the next open can tell whether it became durable.
@@ -290,13 +290,13 @@ impl Store {
     }
 
     /// Starts all background work that can proceed. Idempotent and cheap; runs after each change and each event.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn advance(&mut self) {
         if self.poison.is_some() {
             return;
         }
         self.awaits_readers.store(false, Ordering::SeqCst);
         self.release_quarantine();
-        self.back_units();
+        self.preallocate();
         self.admit(Lane::Replication);
         self.admit(Lane::Client);
         self.advance_checkpoint();
@@ -317,16 +317,16 @@ impl Store {
     fn admit(&mut self, lane: Lane) {
         while let Some(work) = self.pipeline.lanes[lane as usize].front() {
             // A PG-wide change waits until the PG's earlier changes are durable, to keep its order in the journal.
-            let must_be_alone = !work.record.kind.is_of_chunk();
+            let must_be_alone = !work.record.kind.is_chunk_change();
             let is_next = || self.pgs.get(&work.record.pg).and_then(|pg| pg.oldest()) == Some(work.ticket);
             if (must_be_alone && !is_next())
-                || (work.record.large_run().is_some() && self.pipeline.placing.len() >= MAX_PLACING)
+                || (work.record.large_run().is_some() && self.pipeline.placing.len() >= MAX_DIRECT_WRITES)
             {
                 return;
             }
-            let (bytes, keep) = (work.promised, self.keep_bytes(work));
+            let (bytes, keep) = (work.ring_bytes, self.keep_bytes(work));
             if !self.ring.reserve(bytes, keep) {
-                return self.checkpoint.want();
+                return self.checkpoint.request();
             }
             let Some(work) = self.pipeline.lanes[lane as usize].pop_front() else { return };
             if let Some(pg) = self.pgs.get_mut(&work.record.pg) {
@@ -337,11 +337,11 @@ impl Store {
     }
 
     fn dispatch_in_order(&mut self, work: Work) {
-        if work.record.kind.is_of_chunk()
+        if work.record.kind.is_chunk_change()
             && let Some(chunk) = self.chunks.get_mut(&work.record.chunk)
-            && (chunk.placing || !chunk.held.is_empty())
+            && (chunk.placing || !chunk.blocked.is_empty())
         {
-            return chunk.held.push_back(work);
+            return chunk.blocked.push_back(work);
         }
         self.dispatch(work);
     }
@@ -357,8 +357,8 @@ impl Store {
             chunk.placing = true;
         }
         // Only primaries serve reads, so a secondary's data would just push useful pages out of the cache.
-        let unwanted = (work.lane == Lane::Replication).then(|| (offset, run.blocks.bytes() as u64));
-        self.pipeline.placing.insert(ticket, Placing { work, unit, unwanted });
+        let to_evict = (work.lane == Lane::Replication).then(|| (offset, run.blocks.bytes() as u64));
+        self.pipeline.placing.insert(ticket, DirectWrite { work, unit, to_evict });
         let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));
         self.device.submit(Op::Write { offset, data }, Box::new(done));
     }
@@ -368,23 +368,23 @@ impl Store {
     fn placement(&mut self, work: &Work) -> Option<(UnitId, u16)> {
         let record = &work.record;
         let run = record.large_run()?;
-        if let Some(above) = &record.above {
+        if let Some(above) = &record.upper {
             // These slots were free until this change, so no read or checkpoint uses them either.
-            return above.spots.first().map(|spot| (spot.unit, spot.at.into()));
+            return above.slots.first().map(|slot| (slot.unit, slot.at.into()));
         }
-        self.home(work, run).map(|unit| (unit, run.blocks.first()))
+        self.direct_unit(work, run).map(|unit| (unit, run.blocks.first()))
     }
 
     /// Returns the unit for a direct write to layer 0, if there is a safe one.
-    fn home(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
+    fn direct_unit(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
         let record = &work.record;
         let chunk = self.chunks.get(&record.chunk)?;
         let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket);
         if run.blocks.is_whole() {
             // A unit allocated for this change is unreferenced, whatever earlier pending changes do.
-            return record.unit.or_else(|| self.space.take_spare());
+            return record.unit.or_else(|| self.space.allocate_optional());
         }
-        let blocks = BlockSet::of(run.blocks);
+        let blocks = BlockSet::from_range(run.blocks);
         #[cfg(test)]
         if super::tests::is_planted(super::tests::Bug::OverwriteReferenced) {
             return chunk.stable.unit;
@@ -395,7 +395,7 @@ impl Store {
         let unit = chunk.stable.unit.or(record.unit)?;
         // Zeroed blocks are unreferenced, but an earlier read or the current checkpoint may still access them.
         let busy = self.checkpoint.is_writing(unit, &blocks)
-            || self.readers.are_reading(unit, Some(&blocks), &self.awaits_readers);
+            || self.readers.is_pinned(unit, Some(&blocks), &self.awaits_readers);
         (!busy).then_some(unit)
     }
 
@@ -409,7 +409,7 @@ impl Store {
             self.checkpoint.sync_started();
         }
         let Pipeline { placed, placing, .. } = &self.pipeline;
-        for (offset, length) in placed.iter().filter_map(|ticket| placing.get(ticket)?.unwanted) {
+        for (offset, length) in placed.iter().filter_map(|ticket| placing.get(ticket)?.to_evict) {
             self.device.evict_after_sync(offset, length);
         }
         self.pipeline.sync = Some(DataSync { placed: std::mem::take(&mut self.pipeline.placed), checkpoint });
@@ -421,13 +421,13 @@ impl Store {
     fn data_synced(&mut self) {
         let Some(sync) = self.pipeline.sync.take() else { return };
         for ticket in sync.placed {
-            let Some(Placing { mut work, unit, .. }) = self.pipeline.placing.remove(&ticket) else { continue };
+            let Some(DirectWrite { mut work, unit, .. }) = self.pipeline.placing.remove(&ticket) else { continue };
             let cost = Ring::cost(work.record.encoded_bytes(true));
-            self.ring.unreserve(work.promised - cost);
-            work.promised = cost;
+            self.ring.unreserve(work.ring_bytes - cost);
+            work.ring_bytes = cost;
             let id = work.record.chunk;
             self.pipeline.journal.push_back((work, Some(unit)));
-            self.release_held(id);
+            self.unblock(id);
         }
         if sync.checkpoint {
             self.commit_checkpoint();
@@ -435,12 +435,12 @@ impl Store {
     }
 
     /// Dispatches the chunk's changes that waited behind a direct write, up to and including the next direct write.
-    fn release_held(&mut self, id: ChunkId) {
+    fn unblock(&mut self, id: ChunkId) {
         let Some(chunk) = self.chunks.get_mut(&id) else { return };
         chunk.placing = false;
         while let Some(chunk) = self.chunks.get_mut(&id)
             && !chunk.placing
-            && let Some(work) = chunk.held.pop_front()
+            && let Some(work) = chunk.blocked.pop_front()
         {
             self.dispatch(work);
         }
@@ -457,7 +457,7 @@ impl Store {
             if bytes + size > MAX_GROUP_BYTES {
                 break;
             }
-            (bytes, promised) = (bytes + size, promised + work.promised);
+            (bytes, promised) = (bytes + size, promised + work.ring_bytes);
             works.extend(self.pipeline.journal.pop_front());
         }
         let mut buffer = AlignedBuffer::with_capacity(bytes);
@@ -473,7 +473,7 @@ impl Store {
         }
         debug_assert_eq!(buffer.len(), bytes, "encoded_bytes agrees with the encoding");
         let group_bytes = bytes.next_multiple_of(crate::device::ALIGNMENT) as u64;
-        let (at, offset) = self.ring.place(group_bytes, promised);
+        let (at, offset) = self.ring.allocate(group_bytes, promised);
         let first_record = self.pipeline.next_record;
         self.pipeline.next_record += works.len() as u64;
         let identity = Identity {
@@ -482,7 +482,7 @@ impl Store {
             incarnation: self.superblock.incarnation,
         };
         let records = (works.len() as u32, first_record);
-        ring::seal(&mut buffer, &identity, at, records, self.notes.committed());
+        ring::seal(&mut buffer, &identity, at, records, self.progress.committed());
         self.pipeline.groups += 1;
         self.pipeline.last_group = works.len();
         self.pipeline.grouped += works.len() as u64;
@@ -495,17 +495,17 @@ impl Store {
     fn group_written(&mut self) {
         let Some(InFlight { at, first_record, works }) = self.pipeline.in_flight.take() else { return };
         for (number, (work, placed)) in (first_record..).zip(works) {
-            self.fold(&work, placed, number, at);
+            self.make_stable(&work, placed, number, at);
         }
         self.pipeline.folded = self.ring.head;
     }
 
     /// Moves a change that has become durable from the pending to the stable state.
-    fn fold(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
+    fn make_stable(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let record = &work.record;
         self.pipeline.pending -= 1;
-        if record.kind.is_of_chunk() {
-            self.fold_chunk(work, placed, number, at);
+        if record.kind.is_chunk_change() {
+            self.stabilize_chunk(work, placed, number, at);
         }
         let key = DirtyKey::Pg(record.pg);
         self.dirty.mark(key, at);
@@ -520,19 +520,19 @@ impl Store {
         }
     }
 
-    fn fold_chunk(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
+    fn stabilize_chunk(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let id = work.record.chunk;
         let Some(chunk) = self.chunks.get_mut(&id) else { return };
         let mut freed = Vec::new();
         let layers = chunk.stable.layers();
-        let first = chunk.fold(placed, number, &mut freed);
+        let first = chunk.apply_oldest(placed, number, &mut freed);
         debug_assert_eq!(first, Some(work.ticket), "in the order of the calls");
         self.layers = self.layers + chunk.stable.layers() - layers;
-        if chunk.is_gone() {
+        if chunk.is_removed() {
             self.chunks.remove(&id);
         }
         self.dirty.mark(DirtyKey::Chunk(id), at);
-        let checkpoint = self.checkpoint.over_after();
+        let checkpoint = self.checkpoint.current_round();
         self.space.quarantine(freed, checkpoint);
     }
 
@@ -541,20 +541,20 @@ impl Store {
         let completed = self.checkpoint.completed();
         let (mut waiting, mut units) = (Vec::new(), 0);
         for quarantined in std::mem::take(&mut self.space.quarantine) {
-            let Freed { unit, discard, ref spots } = quarantined.freed;
+            let Freed { unit, discard, ref slots } = quarantined.freed;
             #[cfg(test)]
             if super::tests::is_planted(super::tests::Bug::SkipQuarantine) {
-                if spots.as_ref().is_none_or(|spots| self.packed.give_back(unit, spots)) {
-                    self.space.give_back(unit, false);
+                if slots.as_ref().is_none_or(|slots| self.packed.deallocate(unit, slots)) {
+                    self.space.deallocate(unit, false);
                 }
                 continue;
             }
             if quarantined.checkpoint > completed
-                || self.readers.are_reading(unit, spots.as_deref(), &self.awaits_readers)
+                || self.readers.is_pinned(unit, slots.as_deref(), &self.awaits_readers)
             {
-                units += usize::from(spots.is_none());
+                units += usize::from(slots.is_none());
                 waiting.push(quarantined);
-            } else if spots.as_ref().is_some_and(|spots| !self.packed.give_back(unit, spots)) {
+            } else if slots.as_ref().is_some_and(|slots| !self.packed.deallocate(unit, slots)) {
                 // The rest of the unit is in use.
             } else if discard {
                 self.space.discarding += 1;
@@ -565,28 +565,28 @@ impl Store {
                 let length = u64::from(pflex_proto::geometry::CHUNK_SIZE);
                 self.device.submit(Op::Discard { offset, length }, Box::new(done));
             } else {
-                self.space.give_back(unit, false);
+                self.space.deallocate(unit, false);
             }
         }
         (self.space.quarantine, self.space.quarantined) = (waiting, units);
-        self.balance();
+        self.update_reserved_units();
     }
 
     /// Asks the file system to preallocate the next batch of units, if one is due.
-    fn back_units(&mut self) {
-        let Some((first, count)) = self.space.back_next() else { return };
+    fn preallocate(&mut self) {
+        let Some((first, count)) = self.space.next_preallocation() else { return };
         let geometry = &self.superblock.geometry;
         let offset = geometry.unit_offset(first.0);
         let length = u64::from(count) * u64::from(pflex_proto::geometry::CHUNK_SIZE);
         let sender = self.sender.clone();
-        let done = move |outcome: Outcome| drop(sender.send(Event::Backed(outcome.map(drop))));
+        let done = move |outcome: Outcome| drop(sender.send(Event::Preallocated(outcome.map(drop))));
         self.device.submit(Op::Allocate { offset, length }, Box::new(done));
     }
 
     /// Retries preallocation, because the file system may have gained free space. Call about once a second.
-    pub fn look_for_space(&mut self) {
-        self.space.ask_again();
-        self.settle();
+    pub fn retry_preallocation(&mut self) {
+        self.space.allow_retry();
+        self.advance();
     }
 
     /// Creates the channel for completion events.

@@ -10,14 +10,14 @@ use pflex_proto::{
     geometry::BLOCKS_PER_CHUNK,
     ids::{ChunkId, LayerId, PgId, VtreeId},
     pb::VolumeCensus,
-    tree::{Counts, Tree, View},
+    tree::{LayerResolution, Tree, View},
 };
 
 use super::{Store, blocks::BlockSet, chunk::Stable, types::BlockRange};
 
 /// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
 #[derive(Clone, Copy, Debug)]
-pub struct Place<'a> {
+pub struct ChunkStack<'a> {
     /// The chunk of layer 0.
     pub id: ChunkId,
     /// Its placement group.
@@ -25,9 +25,9 @@ pub struct Place<'a> {
     stable: &'a Stable,
 }
 
-/// Per-volume accumulator for [`Place::count`].
+/// Per-volume accumulator for [`ChunkStack::add_usage`].
 #[derive(Clone, Debug)]
-pub struct Viewer {
+pub struct VolumeAccumulator {
     view: View,
     /// Whether the volume is a read-only snapshot.
     frozen: bool,
@@ -38,7 +38,7 @@ pub struct Viewer {
     pub space: VolumeCensus,
 }
 
-/// What [`Tree::settle`] would do to the living layers if one volume were deleted.
+/// What [`Tree::retire_unused`] would do to the living layers if one volume were deleted.
 #[derive(Clone, Debug, Default)]
 struct Deletion {
     /// The layer that no volume would reference.
@@ -48,13 +48,13 @@ struct Deletion {
 }
 
 /// The written and zeroed blocks of one layer.
-struct Said {
+struct LayerBitmaps {
     layer: LayerId,
     written: BlockSet,
     zeroed: BlockSet,
 }
 
-impl Viewer {
+impl VolumeAccumulator {
     /// Creates an accumulator for each volume of a tree, given as (head layer, frozen).
     pub fn all(tree: &Tree, volumes: &[(LayerId, bool)]) -> Vec<Self> {
         let mut users: HashMap<LayerId, usize> = HashMap::new();
@@ -67,7 +67,7 @@ impl Viewer {
             _ if users.get(&head) != Some(&1) => Deletion::default(),
             [] => {
                 // A fork that no volume has as its head exists only for its two branches.
-                let fork = tree.below(head).filter(|below| !users.contains_key(below) && above(*below).len() == 2);
+                let fork = tree.parent(head).filter(|below| !users.contains_key(below) && above(*below).len() == 2);
                 let merged =
                     fork.and_then(|fork| Some(merge(fork, *above(fork).iter().find(|other| **other != head)?)));
                 Deletion { dropped: Some(head), merged }
@@ -88,28 +88,28 @@ impl Viewer {
 
 impl Store {
     /// Iterates over the chunk stacks starting at `from`, ordered by tree and offset.
-    pub fn places(&self, from: Bound<ChunkId>) -> impl Iterator<Item = Place<'_>> {
+    pub fn stacks(&self, from: Bound<ChunkId>) -> impl Iterator<Item = ChunkStack<'_>> {
         let entries = self.chunks.range((from, Bound::Unbounded));
-        entries.map(|(id, entry)| Place { id: *id, pg: entry.pg, stable: entry.shown() })
+        entries.map(|(id, entry)| ChunkStack { id: *id, pg: entry.pg, stable: entry.visible() })
     }
 
     /// Iterates over the chunk stacks of one tree, starting at `first`.
-    pub fn places_of_tree(&self, first: ChunkId) -> impl Iterator<Item = Place<'_>> {
+    pub fn stacks_of_tree(&self, first: ChunkId) -> impl Iterator<Item = ChunkStack<'_>> {
         let tree: VtreeId = first.vtree;
-        self.places(Bound::Included(first)).take_while(move |place| place.id.vtree == tree)
+        self.stacks(Bound::Included(first)).take_while(move |stack| stack.id.vtree == tree)
     }
 
     /// Returns the chunk stack `id`, if the store has it.
-    pub fn place(&self, id: ChunkId) -> Option<Place<'_>> {
-        self.places(Bound::Included(id)).next().filter(|place| place.id == id)
+    pub fn stack(&self, id: ChunkId) -> Option<ChunkStack<'_>> {
+        self.stacks(Bound::Included(id)).next().filter(|stack| stack.id == id)
     }
 }
 
-impl Place<'_> {
+impl ChunkStack<'_> {
     /// Blocks with data, in all layers.
     pub fn blocks(&self) -> u64 {
         let above = self.stable.layers.iter().flat_map(|layers| &layers.all);
-        (self.stable.written.len() + above.map(|layer| layer.held().len()).sum::<usize>()) as u64
+        (self.stable.written.len() + above.map(|layer| layer.mappings().len()).sum::<usize>()) as u64
     }
 
     /// Returns the device blocks allocated. Layer 0 occupies a whole unit, however little of it is written.
@@ -130,13 +130,13 @@ impl Place<'_> {
 
     /// Adds this chunk stack to the usage of each volume of its tree. Each allocated block is charged to the first
     /// volume that sees it. Returns the number of blocks that no writable volume sees.
-    pub fn count(&self, tree: &Tree, viewers: &mut [Viewer]) -> u64 {
-        let said = self.said();
-        let living: Vec<Counts> = said.iter().map(|said| tree.counts(said.layer)).collect();
+    pub fn add_usage(&self, tree: &Tree, viewers: &mut [VolumeAccumulator]) -> u64 {
+        let said = self.bitmaps();
+        let living: Vec<LayerResolution> = said.iter().map(|said| tree.resolve(said.layer)).collect();
         let (mut in_use, mut charged) = (vec![BlockSet::EMPTY; said.len()], vec![BlockSet::EMPTY; said.len()]);
         let (mut first_of_base, mut first) = (None, None);
-        for (index, Viewer { view, frozen, deletion, blocks, space }) in viewers.iter_mut().enumerate() {
-            for (at, seen) in self.seen(&said, view).enumerate().filter(|(_, seen)| !seen.is_empty()) {
+        for (index, VolumeAccumulator { view, frozen, deletion, blocks, space }) in viewers.iter_mut().enumerate() {
+            for (at, seen) in self.visible(&said, view).enumerate().filter(|(_, seen)| !seen.is_empty()) {
                 *blocks += seen.len() as u64;
                 space.standalone_blocks += seen.len() as u64;
                 let before = charged[at].len();
@@ -164,15 +164,15 @@ impl Place<'_> {
 
     /// Returns the first block at or after `from` that has data in `view`.
     pub fn first_data(&self, view: &View, from: u16) -> Option<u16> {
-        let said = self.said();
-        let data = self.seen(&said, view).filter(|seen| !seen.is_empty());
+        let said = self.bitmaps();
+        let data = self.visible(&said, view).filter(|seen| !seen.is_empty());
         data.filter_map(|seen| seen.iter().find(|block| *block >= from)).min()
     }
 
     /// Returns a bitmap of the blocks that the two views read from different layers.
     pub fn differences(&self, one: &View, other: &View) -> [u64; BLOCK_WORDS] {
-        let said = self.said();
-        let both = self.seen(&said, one).zip(self.seen(&said, other));
+        let said = self.bitmaps();
+        let both = self.visible(&said, one).zip(self.visible(&said, other));
         both.fold([0; BLOCK_WORDS], |all, (one, other)| std::array::from_fn(|at| all[at] | (one.0[at] ^ other.0[at])))
     }
 
@@ -183,20 +183,20 @@ impl Place<'_> {
 
     /// Returns the blocks that merging would free after a deletion. `living` maps each layer of `said` to its live
     /// layer.
-    fn freed_by(&self, deletion: &Deletion, said: &[Said], living: &[Counts]) -> u64 {
+    fn freed_by(&self, deletion: &Deletion, said: &[LayerBitmaps], living: &[LayerResolution]) -> u64 {
         let (mut freed, mut covered) = (0, BlockSet::EMPTY);
         for (said, living) in said.iter().zip(living) {
-            let Counts::As(living) = living else { continue };
+            let LayerResolution::Live(living) = living else { continue };
             let mut kept = match &deletion.merged {
                 _ if deletion.dropped == Some(*living) => BlockSet::EMPTY,
                 Some((layers, view)) if layers.contains(living) => {
                     let visible = BlockRange::new(0, view.blocks(said.layer, self.id.index));
                     let mut kept = match visible {
-                        Some(range) if range.is_whole() => BlockSet::EMPTY.others(),
-                        Some(range) => BlockSet::of(range),
+                        Some(range) if range.is_whole() => BlockSet::EMPTY.complement(),
+                        Some(range) => BlockSet::from_range(range),
                         None => BlockSet::EMPTY,
                     };
-                    kept.intersect(&covered.others());
+                    kept.intersect(&covered.complement());
                     covered.add(&said.written);
                     covered.add(&said.zeroed);
                     kept
@@ -204,7 +204,7 @@ impl Place<'_> {
                 Some(_) | None => continue,
             };
             // A merge turns the unit of layer 0 into a packed one, whose unwritten part is free.
-            if said.layer == LayerId(0) && !kept.others().is_empty() {
+            if said.layer == LayerId(0) && !kept.complement().is_empty() {
                 freed += self.unwritten_blocks();
             }
             kept.intersect(&said.written);
@@ -214,27 +214,30 @@ impl Place<'_> {
     }
 
     /// Returns the block sets of each layer, newest first.
-    fn said(&self) -> Vec<Said> {
+    fn bitmaps(&self) -> Vec<LayerBitmaps> {
         let above = self.stable.layers.iter().flat_map(|layers| layers.all.iter().rev());
-        let above = above.map(|layer| Said { layer: layer.number, written: layer.written(), zeroed: layer.zeroed });
-        above.chain([Said { layer: LayerId(0), written: self.stable.written, zeroed: BlockSet::EMPTY }]).collect()
+        let above =
+            above.map(|layer| LayerBitmaps { layer: layer.number, written: layer.written(), zeroed: layer.zeroed });
+        above
+            .chain([LayerBitmaps { layer: LayerId(0), written: self.stable.written, zeroed: BlockSet::EMPTY }])
+            .collect()
     }
 
     /// For each layer, the blocks whose data a volume takes from it.
-    fn seen(&self, said: &[Said], view: &View) -> impl Iterator<Item = BlockSet> {
-        let mut uncovered = BlockSet::EMPTY.others();
+    fn visible(&self, said: &[LayerBitmaps], view: &View) -> impl Iterator<Item = BlockSet> {
+        let mut uncovered = BlockSet::EMPTY.complement();
         said.iter().map(move |said| {
             let Some(range) = BlockRange::new(0, view.blocks(said.layer, self.id.index)) else {
                 return BlockSet::EMPTY;
             };
             if !range.is_whole() {
                 // A size limit that hides part of this layer hides the same part of all lower layers.
-                uncovered.intersect(&BlockSet::of(range));
+                uncovered.intersect(&BlockSet::from_range(range));
             }
             let mut seen = said.written;
             seen.intersect(&uncovered);
-            uncovered.intersect(&said.written.others());
-            uncovered.intersect(&said.zeroed.others());
+            uncovered.intersect(&said.written.complement());
+            uncovered.intersect(&said.zeroed.complement());
             seen
         })
     }
@@ -249,28 +252,28 @@ mod tests {
 
     use super::*;
     use crate::store::{
-        layers::Spot,
-        record::{Above, Kind, Record, UnitId},
+        layers::BlockSlot,
+        record::{Kind, Record, UnitId, UpperChanges},
         types::{LayerRun, Run},
     };
 
     /// One chunk stack, its tree, and each volume's (head layer, frozen).
     #[derive(Clone, Default)]
-    struct Subject {
+    struct Fixture {
         stable: Stable,
         tree: Tree,
         volumes: Vec<(LayerId, bool)>,
     }
 
-    impl Subject {
-        fn place(&self) -> Place<'_> {
-            Place { id: ChunkId::default(), pg: PgId::default(), stable: &self.stable }
+    impl Fixture {
+        fn stack(&self) -> ChunkStack<'_> {
+            ChunkStack { id: ChunkId::default(), pg: PgId::default(), stable: &self.stable }
         }
 
-        fn fold(&mut self, runs: Vec<Run>, above: Option<Above>) {
+        fn apply(&mut self, runs: Vec<Run>, above: Option<UpperChanges>) {
             let mut record = Record::new(Kind::Blocks, PgId::default(), ChunkId::default());
-            (record.runs, record.unit, record.above) = (runs, Some(UnitId(0)), above.map(Box::new));
-            self.stable.fold(&record, None, 0, &mut Vec::new());
+            (record.runs, record.unit, record.upper) = (runs, Some(UnitId(0)), above.map(Box::new));
+            self.stable.apply(&record, None, 0, &mut Vec::new());
         }
 
         fn write(&mut self, layer: LayerId, blocks: BlockRange, is_trim: bool) {
@@ -278,20 +281,24 @@ mod tests {
             let checksums = vec![0; blocks.count().into()];
             let run = if is_trim { Run::zeros(blocks) } else { Run { blocks, data: Some(data), checksums } };
             if layer == LayerId(0) {
-                return self.fold(vec![run], None);
+                return self.apply(vec![run], None);
             }
-            let spots = blocks.blocks().map(|at| Spot { unit: UnitId(layer.0), at: at as u8 }).collect();
-            self.fold(
+            let slots = blocks.blocks().map(|at| BlockSlot { unit: UnitId(layer.0), at: at as u8 }).collect();
+            self.apply(
                 Vec::new(),
-                Some(Above { runs: vec![LayerRun { layer, run, hides: true }], spots, ..Above::default() }),
+                Some(UpperChanges {
+                    runs: vec![LayerRun { layer, run, is_zero_marker: true }],
+                    slots,
+                    ..UpperChanges::default()
+                }),
             );
         }
 
         fn merge_all(&mut self) {
-            self.tree.settle(&self.volumes.iter().map(|(head, _)| *head).collect::<BTreeSet<_>>());
-            while let Some(merge) = self.tree.next_merge(&self.place().layers().collect::<Vec<_>>(), Default::default())
+            self.tree.retire_unused(&self.volumes.iter().map(|(head, _)| *head).collect::<BTreeSet<_>>());
+            while let Some(merge) = self.tree.next_merge(&self.stack().layers().collect::<Vec<_>>(), Default::default())
             {
-                self.fold(Vec::new(), Some(Above { merges: vec![merge], ..Above::default() }));
+                self.apply(Vec::new(), Some(UpperChanges { merges: vec![merge], ..UpperChanges::default() }));
             }
         }
 
@@ -304,14 +311,14 @@ mod tests {
                     self.write(head, BlockRange::new(first, random.random_range(1..6)).unwrap(), kind == 0)
                 }
                 (6..9, false) => {
-                    self.volumes[at].0 = self.tree.grow(head).unwrap();
+                    self.volumes[at].0 = self.tree.add_layer(head).unwrap();
                     self.volumes.push((head, true));
                 }
                 (9, false) => {
-                    self.volumes[at].0 = self.tree.grow(head).unwrap();
+                    self.volumes[at].0 = self.tree.add_layer(head).unwrap();
                     self.tree.shrink(self.volumes[at].0, ByteOffset(u64::from(first) * u64::from(BLOCK_SIZE))).unwrap();
                 }
-                (0..3, true) => self.volumes.push((self.tree.grow(head).unwrap(), false)),
+                (0..3, true) => self.volumes.push((self.tree.add_layer(head).unwrap(), false)),
                 (3..6, true) if self.volumes.len() > 1 => drop(self.volumes.remove(at)),
                 _ => {}
             }
@@ -320,22 +327,22 @@ mod tests {
     }
 
     #[test]
-    fn volumes_add_up_to_the_place_and_a_deletion_frees_what_was_predicted() {
+    fn volume_usage_adds_up_to_the_stack_and_a_deletion_frees_what_was_predicted() {
         for seed in 0..100 {
             let mut random = StdRng::seed_from_u64(seed);
-            let mut subject = Subject { volumes: vec![(LayerId(0), false)], ..Subject::default() };
+            let mut subject = Fixture { volumes: vec![(LayerId(0), false)], ..Fixture::default() };
             subject.write(LayerId(0), BlockRange::new(0, 20).unwrap(), false);
             for step in 0..25 {
                 subject.step(&mut random);
-                let mut viewers = Viewer::all(&subject.tree, &subject.volumes);
-                subject.place().count(&subject.tree, &mut viewers);
-                let allocated = subject.place().allocated_blocks();
+                let mut viewers = VolumeAccumulator::all(&subject.tree, &subject.volumes);
+                subject.stack().add_usage(&subject.tree, &mut viewers);
+                let allocated = subject.stack().allocated_blocks();
                 assert_eq!(viewers.iter().map(|viewer| viewer.space.allocated_blocks).sum::<u64>(), allocated);
                 for (at, viewer) in viewers.iter().enumerate() {
                     let mut after = subject.clone();
                     after.volumes.remove(at);
                     after.merge_all();
-                    let freed = allocated - after.place().allocated_blocks();
+                    let freed = allocated - after.stack().allocated_blocks();
                     assert_eq!(viewer.space.reclaimable_blocks, freed, "seed {seed}, step {step}, volume {at}");
                 }
             }

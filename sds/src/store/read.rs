@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     Store,
     blocks::{BlockSet, zeros},
-    chunk::{Source, assemble},
+    chunk::{BlockSource, assemble},
     error::{Poison, ReadError},
     pipeline::Event,
     record::UnitId,
@@ -32,7 +32,7 @@ use super::{
 use crate::device::{DeviceError, Done, Op, SMALL_READ_BYTES};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// Units with ended reads that may stay in [`Readers`], so that it is not pruned at each read.
+/// Units with ended reads that may stay in [`ReadPins`], so that it is not pruned at each read.
 const UNPRUNED_UNITS: usize = 32;
 
 /// The future of a read. It may be dropped; the device IO completes regardless.
@@ -74,13 +74,13 @@ impl Future for Read {
 }
 
 /// A pin on the blocks of a unit that a read in flight needs.
-pub(super) struct Reader {
+pub(super) struct ReadPin {
     blocks: BlockSet,
     awaited: Arc<AtomicBool>,
     sender: mpsc::UnboundedSender<Event>,
 }
 
-impl Drop for Reader {
+impl Drop for ReadPin {
     fn drop(&mut self) {
         // `Weak::upgrade` already fails here, so a waiter that sets the flag and then checks again cannot miss this
         // wake-up.
@@ -92,16 +92,16 @@ impl Drop for Reader {
 
 /// Which blocks of which units are being read.
 #[derive(Default)]
-pub(super) struct Readers {
-    of_unit: BTreeMap<UnitId, Vec<Weak<Reader>>>,
+pub(super) struct ReadPins {
+    of_unit: BTreeMap<UnitId, Vec<Weak<ReadPin>>>,
     /// When `of_unit` reaches this size, units without reads in flight are pruned.
     prune_at: usize,
 }
 
-impl Readers {
+impl ReadPins {
     /// Whether a read of `blocks` (of any block if `None`) is in flight. Sets `awaited` before checking, so that the
     /// read sends an event when it finishes.
-    pub(super) fn are_reading(&mut self, unit: UnitId, blocks: Option<&BlockSet>, awaited: &AtomicBool) -> bool {
+    pub(super) fn is_pinned(&mut self, unit: UnitId, blocks: Option<&BlockSet>, awaited: &AtomicBool) -> bool {
         let Some(readers) = self.of_unit.get_mut(&unit) else { return false };
         awaited.store(true, Ordering::SeqCst);
         readers.retain(|reader| reader.strong_count() > 0);
@@ -115,7 +115,7 @@ impl Readers {
         reading
     }
 
-    fn add(&mut self, unit: UnitId, reader: &Arc<Reader>) {
+    fn add(&mut self, unit: UnitId, reader: &Arc<ReadPin>) {
         if self.of_unit.len() >= self.prune_at {
             self.of_unit.retain(|_, readers| readers.iter().any(|reader| reader.strong_count() > 0));
             self.prune_at = 2 * self.of_unit.len() + UNPRUNED_UNITS;
@@ -139,17 +139,17 @@ impl Store {
             return ready(Ok(ReadData { data: zeros(range.bytes()), checksums, version: None }));
         };
         let sources = entry.sources(range);
-        let checksums = sources.iter().map(Source::checksum).collect();
+        let checksums = sources.iter().map(BlockSource::checksum).collect();
         let version = entry.state().version();
-        let on_disk = |source: &Source| matches!(source, Source::Disk { .. });
+        let on_disk = |source: &BlockSource| matches!(source, BlockSource::Disk { .. });
         let (first, last) = (sources.iter().position(on_disk), sources.iter().rposition(on_disk));
-        let (Some(first), Some(last), Some(unit)) = (first, last, entry.shown().unit) else {
+        let (Some(first), Some(last), Some(unit)) = (first, last, entry.visible().unit) else {
             return ready(Ok(ReadData { data: assemble(&sources), checksums, version }));
         };
         let offset =
             self.superblock.geometry.unit_offset(unit.0) + (usize::from(range.first()) + first) as u64 * BLOCK as u64;
         let length = (last + 1 - first) * BLOCK;
-        let job = Job { chunk, range, sources, first, checksums, version };
+        let job = ReadJob { chunk, range, sources, first, checksums, version };
         if length <= SMALL_READ_BYTES {
             let mut buffer = BytesMut::zeroed(length);
             if self.device.try_read(offset, &mut buffer) {
@@ -179,8 +179,8 @@ impl Store {
     }
 
     /// Pins blocks of a unit: they are not overwritten until the returned guard is dropped.
-    pub(super) fn pin(&mut self, unit: UnitId, blocks: BlockSet) -> Arc<Reader> {
-        let pin = Arc::new(Reader { blocks, awaited: Arc::clone(&self.awaits_readers), sender: self.sender.clone() });
+    pub(super) fn pin(&mut self, unit: UnitId, blocks: BlockSet) -> Arc<ReadPin> {
+        let pin = Arc::new(ReadPin { blocks, awaited: Arc::clone(&self.awaits_readers), sender: self.sender.clone() });
         self.readers.add(unit, &pin);
         pin
     }
@@ -189,12 +189,12 @@ impl Store {
     /// changes. The others read as zeros. A poisoned store reports the whole range, because its state is unknown.
     pub fn written(&self, chunk: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
         if self.poison.is_some() {
-            return BlockSet::of(range).0;
+            return BlockSet::from_range(range).0;
         }
         let mut written = BlockSet::default();
         if let Some(entry) = self.chunks.get(&chunk) {
             let sources = entry.sources(range);
-            let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, Source::Hole));
+            let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
             data.for_each(|(block, _)| written.insert(block));
         }
         written.0
@@ -204,7 +204,7 @@ impl Store {
     pub fn checksums(&self, chunk: ChunkId) -> Option<Checksums> {
         let entry = self.chunks.get(&chunk)?;
         let state = entry.state();
-        let blocks = || entry.sources(BlockRange::WHOLE).iter().map(Source::checksum).collect();
+        let blocks = || entry.sources(BlockRange::WHOLE).iter().map(BlockSource::checksum).collect();
         (state != ChunkState::Absent).then(|| Checksums { version: state.version(), blocks: blocks() })
     }
 
@@ -215,31 +215,31 @@ impl Store {
 }
 
 /// The state needed to verify and assemble a read once the disk IO completes.
-struct Job {
+struct ReadJob {
     chunk: ChunkId,
     range: BlockRange,
-    sources: Vec<Source>,
+    sources: Vec<BlockSource>,
     /// The first source that is on disk; the buffer starts there.
     first: usize,
     checksums: Vec<u32>,
     version: Option<pflex_proto::ids::Version>,
 }
 
-impl Job {
+impl ReadJob {
     fn finish(self, mut buffer: BytesMut) -> Result<ReadData, ReadError> {
         let count = buffer.len() / BLOCK;
         for (index, source) in self.sources.iter().enumerate().skip(self.first).take(count) {
             let block = &mut buffer[(index - self.first) * BLOCK..][..BLOCK];
             match source {
-                Source::Disk { checksum } => {
+                BlockSource::Disk { checksum } => {
                     let found = crc32c::crc32c(block);
                     if found != *checksum {
                         let block = self.range.first() + index as u16;
                         return Err(ReadError::Corrupt { chunk: self.chunk, block, expected: *checksum, found });
                     }
                 }
-                Source::Memory { data, .. } => block.copy_from_slice(data),
-                Source::Hole => block.fill(0),
+                BlockSource::Memory { data, .. } => block.copy_from_slice(data),
+                BlockSource::Hole => block.fill(0),
             }
         }
         let data = if count == self.sources.len() {
@@ -257,13 +257,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_a_whole_device_leaves_only_the_running_reads_behind() {
+    fn pins_of_completed_reads_are_pruned() {
         let reader =
-            || Arc::new(Reader { blocks: BlockSet::EMPTY, awaited: Arc::default(), sender: Store::events().0 });
-        let (mut readers, running) = (Readers::default(), reader());
+            || Arc::new(ReadPin { blocks: BlockSet::EMPTY, awaited: Arc::default(), sender: Store::events().0 });
+        let (mut readers, running) = (ReadPins::default(), reader());
         readers.add(UnitId(0), &running);
         (1..10_000).for_each(|unit| readers.add(UnitId(unit), &reader()));
         assert!(readers.of_unit.len() <= 2 + UNPRUNED_UNITS, "{} units", readers.of_unit.len());
-        assert!(readers.are_reading(UnitId(0), None, &AtomicBool::new(false)));
+        assert!(readers.is_pinned(UnitId(0), None, &AtomicBool::new(false)));
     }
 }

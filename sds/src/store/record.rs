@@ -6,7 +6,7 @@
 //! operations, low-water marks; then the data of all runs, unless `placed` says that it was written directly to the
 //! data area.
 //!
-//! A record that changes layers above 0 has `ABOVE` set in its kind, and three more counted lists before the data: runs
+//! A record that changes layers above 0 has `HAS_UPPER_LAYERS` set in its kind, and three more counted lists before the data: runs
 //! (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from u32, into
 //! u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
 
@@ -19,7 +19,7 @@ use pflex_proto::{
 };
 
 use super::{
-    layers::Spot,
+    layers::BlockSlot,
     types::{BlockRange, Client, LayerRun, Operation, OperationSnapshot, Run},
 };
 
@@ -31,8 +31,8 @@ pub(super) struct UnitId(pub(super) u32);
 /// For smaller runs, one sequential journal write beats a random write and a flush.
 pub(super) const LARGE_BLOCKS: usize = 16;
 const NO_UNIT: u32 = u32::MAX;
-/// Flag in the kind byte of a record that has [`Above`].
-const ABOVE: u8 = 0x40;
+/// Flag in the kind byte of a record that has [`UpperChanges`].
+const HAS_UPPER_LAYERS: u8 = 0x40;
 /// Maximum operation ids in one record: 2,048 clients with 32 in flight each.
 pub(super) const MAX_OPERATIONS: usize = 1 << 16;
 
@@ -70,7 +70,7 @@ impl Kind {
     ];
 
     /// Whether it changes one chunk; the others change a placement group.
-    pub(super) const fn is_of_chunk(self) -> bool {
+    pub(super) const fn is_chunk_change(self) -> bool {
         !matches!(self, Self::ReplaceOperations | Self::DropPg)
     }
 }
@@ -89,23 +89,23 @@ pub(super) struct Record {
     pub(super) runs: Vec<Run>,
     pub(super) operations: OperationSnapshot,
     /// Changes to layers above 0. Boxed because few records have any.
-    pub(super) above: Option<Box<Above>>,
+    pub(super) upper: Option<Box<UpperChanges>>,
 }
 
 /// What a record changes in layers above 0.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(super) struct Above {
+pub(super) struct UpperChanges {
     pub(super) runs: Vec<LayerRun>,
     /// The slot of each data block in `runs`, in order.
-    pub(super) spots: Vec<Spot>,
+    pub(super) slots: Vec<BlockSlot>,
     /// Applied before `runs`.
     pub(super) merges: Vec<Merge>,
     /// The slots are newly allocated and contiguous, which allows a direct write. Not journaled, because replay does
     /// not need it.
-    pub(super) is_stretch: bool,
+    pub(super) is_contiguous: bool,
 }
 
-impl Above {
+impl UpperChanges {
     /// Returns the number of blocks with data.
     pub(super) fn blocks(&self) -> usize {
         self.runs.iter().map(|change| change.run.checksums.len()).sum()
@@ -118,17 +118,17 @@ impl Above {
 
     fn encode(&self, out: &mut Vec<u8>) {
         (self.runs.len() as u32).encode(out);
-        for LayerRun { layer, run, hides } in &self.runs {
+        for LayerRun { layer, run, is_zero_marker } in &self.runs {
             layer.encode(out);
             run.blocks.first().encode(out);
             run.blocks.count().encode(out);
-            out.push(if run.data.is_some() { DATA } else { u8::from(*hides) });
+            out.push(if run.data.is_some() { DATA } else { u8::from(*is_zero_marker) });
             run.checksums.encode(out);
         }
-        (self.spots.len() as u32).encode(out);
-        for spot in &self.spots {
-            spot.unit.0.encode(out);
-            out.push(spot.at);
+        (self.slots.len() as u32).encode(out);
+        for slot in &self.slots {
+            slot.unit.0.encode(out);
+            out.push(slot.at);
         }
         (self.merges.len() as u32).encode(out);
         for merge in &self.merges {
@@ -146,14 +146,14 @@ impl Above {
                 (reader.get()?, reader.get()?, reader.get()?, reader.get()?);
             let run =
                 Run { blocks: range(first, count)?, data: None, checksums: reader.list(BLOCKS_PER_CHUNK as usize)? };
-            above.runs.push(LayerRun { layer, run, hides: what == 1 });
+            above.runs.push(LayerRun { layer, run, is_zero_marker: what == 1 });
             has_data.push(what == DATA);
         }
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
-            above.spots.push(Spot { unit: UnitId(reader.get()?), at: reader.get()? });
+            above.slots.push(BlockSlot { unit: UnitId(reader.get()?), at: reader.get()? });
         }
-        if above.spots.len() != above.blocks() {
-            return Err(CodecError::BadTag { what: "number of block slots", value: above.spots.len() as u64 });
+        if above.slots.len() != above.blocks() {
+            return Err(CodecError::BadTag { what: "number of block slots", value: above.slots.len() as u64 });
         }
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
             let (from, into, end): (LayerId, u32, u16) = (reader.get()?, reader.get()?, reader.get()?);
@@ -163,10 +163,10 @@ impl Above {
     }
 }
 
-/// Content tag of a run in [`Above`] that has data. Tag 1 means zero markers, and tag 0 unmaps the blocks.
+/// Content tag of a run in [`UpperChanges`] that has data. Tag 1 means zero markers, and tag 0 unmaps the blocks.
 const DATA: u8 = 2;
 const NO_LAYER: u32 = u32::MAX;
-/// Decoding limit for each list in `Above`; more entries than fit into a journal group.
+/// Decoding limit for each list in `UpperChanges`; more entries than fit into a journal group.
 const MAX_LAYER_RUNS: usize = 1 << 20;
 
 fn range(first: u16, count: u16) -> Result<BlockRange, CodecError> {
@@ -187,7 +187,7 @@ impl Record {
             volatility: VolatilityId(0),
             runs: Vec::new(),
             operations: OperationSnapshot::default(),
-            above: None,
+            upper: None,
         }
     }
 
@@ -198,17 +198,17 @@ impl Record {
 
     /// Returns the record's run if it is the only one and large enough for a direct write to the data area.
     pub(super) fn large_run(&self) -> Option<&Run> {
-        let run = match (self.runs.as_slice(), &self.above) {
+        let run = match (self.runs.as_slice(), &self.upper) {
             ([run], None) => run,
-            ([], Some(above)) if above.is_stretch => &above.runs.first()?.run,
+            ([], Some(above)) if above.is_contiguous => &above.runs.first()?.run,
             _ => return None,
         };
         (run.data.is_some() && usize::from(run.blocks.count()) >= LARGE_BLOCKS).then_some(run)
     }
 
     /// Whether the record merges layer 0 away, which turns its unit into a packed unit.
-    pub(super) fn hands_over(&self) -> bool {
-        self.above.as_ref().is_some_and(|above| above.merges.iter().any(|merge| merge.from == LayerId(0)))
+    pub(super) fn merges_base_layer(&self) -> bool {
+        self.upper.as_ref().is_some_and(|above| above.merges.iter().any(|merge| merge.from == LayerId(0)))
     }
 
     /// Whether the record writes data to layer 0, which then needs a unit.
@@ -225,14 +225,14 @@ impl Record {
             + runs
             + OPERATION_BYTES * self.operations.entries.len()
             + 20 * self.operations.low_waters.len()
-            + self.above.as_ref().map_or(0, |above| above.encoded_bytes())
+            + self.upper.as_ref().map_or(0, |above| above.encoded_bytes())
     }
 
     /// Appends everything but the runs' bytes; the caller appends those unless `placed`.
     pub(super) fn encode_head(&self, placed: Option<UnitId>, out: &mut Vec<u8>) {
         let start = out.len();
         0_u32.encode(out);
-        out.push(self.kind as u8 | if self.above.is_some() { ABOVE } else { 0 });
+        out.push(self.kind as u8 | if self.upper.is_some() { HAS_UPPER_LAYERS } else { 0 });
         out.push(u8::from(placed.is_some()));
         self.pg.encode(out);
         self.chunk.encode(out);
@@ -254,7 +254,7 @@ impl Record {
             client.encode(out);
             id.encode(out);
         }
-        if let Some(above) = &self.above {
+        if let Some(above) = &self.upper {
             above.encode(out);
         }
         let inline: usize = if placed.is_some() { 0 } else { self.data().map(Bytes::len).sum() };
@@ -264,7 +264,7 @@ impl Record {
 
     /// The bytes of all runs that have any.
     pub(super) fn data(&self) -> impl Iterator<Item = &Bytes> {
-        let above = self.above.iter().flat_map(|above| &above.runs).map(|change| &change.run);
+        let above = self.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run);
         self.runs.iter().chain(above).filter_map(|run| run.data.as_ref())
     }
 
@@ -279,7 +279,7 @@ impl Record {
         let mut reader = Reader::new(&body);
         let (tag, placed): (u8, u8) = (reader.get()?, reader.get()?);
         let bad = || CodecError::BadTag { what: "journal record", value: tag.into() };
-        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !ABOVE).ok_or_else(bad)?;
+        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !HAS_UPPER_LAYERS).ok_or_else(bad)?;
         let mut record = Self::new(kind, reader.get()?, reader.get()?);
         record.version = reader.get()?;
         let unit: u32 = reader.get()?;
@@ -302,13 +302,13 @@ impl Record {
         for _ in 0..bounded(&mut reader, MAX_OPERATIONS)? {
             record.operations.low_waters.push((reader.get()?, reader.get()?));
         }
-        if tag & ABOVE != 0 {
-            let (above, more) = Above::decode(&mut reader)?;
+        if tag & HAS_UPPER_LAYERS != 0 {
+            let (above, more) = UpperChanges::decode(&mut reader)?;
             has_data.extend(more);
-            record.above = Some(Box::new(above));
+            record.upper = Some(Box::new(above));
         }
         let mut at = body.len() - reader.remaining();
-        let above = record.above.iter_mut().flat_map(|above| &mut above.runs).map(|change| &mut change.run);
+        let above = record.upper.iter_mut().flat_map(|above| &mut above.runs).map(|change| &mut change.run);
         for (run, has_data) in record.runs.iter_mut().chain(above).zip(has_data) {
             if !has_data {
                 continue;

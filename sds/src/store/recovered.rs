@@ -12,11 +12,11 @@ use super::{
     chunk::{self, Stable},
     error::OpenError,
     meta::MetaStore,
-    note::Note,
+    note::ProgressRecord,
     pg::{self, Operations},
     record::{Kind, Record, UnitId},
     ring::{Identity, Position, Replay},
-    sort::SortedPools,
+    sort::PoolSplits,
 };
 use crate::device::Device;
 
@@ -24,13 +24,13 @@ use crate::device::Device;
 pub(super) struct Recovered {
     pub(super) chunks: BTreeMap<ChunkId, (PgId, Stable)>,
     pub(super) pgs: BTreeMap<PgId, (u64, Operations)>,
-    pub(super) sorted: SortedPools,
+    pub(super) splits: PoolSplits,
     pub(super) dirty: DirtyIndex,
     pub(super) tail: Position,
     pub(super) head: Position,
     pub(super) next_record: u64,
     pub(super) groups: u64,
-    pub(super) note: Note,
+    pub(super) progress: ProgressRecord,
 }
 
 impl Recovered {
@@ -39,22 +39,22 @@ impl Recovered {
         meta: &dyn MetaStore,
         superblock: &Superblock,
         tail: Position,
-        sorted: SortedPools,
+        sorted: PoolSplits,
     ) -> Result<Self, OpenError> {
         let identity =
             Identity { uuid: superblock.uuid, generation: superblock.generation, incarnation: superblock.incarnation };
         let mut replay = Replay::new(device, superblock.geometry, &identity, tail)?;
-        let note = known_note(meta, superblock)?;
+        let note = load_progress(meta, superblock)?;
         // Check before replay: the tail in a stale database may point at journal space that has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
-        note.check_batches(replay.seen.batches).map_err(incomplete)?;
-        let mut recovered = Self::rows(meta, superblock.uuid, tail, sorted, note)?;
+        note.check_batches(replay.maxima.batches).map_err(incomplete)?;
+        let mut recovered = Self::load_rows(meta, superblock.uuid, tail, sorted, note)?;
         while let Some(group) = replay.next_group()? {
             recovered.groups += 1;
             let mut payload = group.payload;
             for number in (group.first_record..).take(group.records as usize) {
                 let (record, placed) = Record::decode(&mut payload).map_err(codec("journal record"))?;
-                recovered.fold(&record, placed, number, group.at);
+                recovered.replay(&record, placed, number, group.at);
             }
             if !payload.is_empty() {
                 return Err(inconsistent(format!(
@@ -63,7 +63,7 @@ impl Recovered {
                 )));
             }
         }
-        note.check_journal(replay.seen.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
+        note.check_journal(replay.maxima.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
         recovered.head = replay.next;
         for (id, (_, stable)) in &recovered.chunks {
             if stable.unit.is_none() && !stable.written.is_empty() {
@@ -73,19 +73,19 @@ impl Recovered {
         Ok(recovered)
     }
 
-    fn rows(
+    fn load_rows(
         meta: &dyn MetaStore,
         uuid: DeviceUuid,
         tail: Position,
-        sorted: SortedPools,
-        note: Note,
+        splits: PoolSplits,
+        progress: ProgressRecord,
     ) -> Result<Self, OpenError> {
         let (mut chunks, mut pgs, mut last) = (BTreeMap::new(), BTreeMap::new(), 0);
         for (key, row) in meta.rows(uuid, MetaTable::Chunks)? {
             let (pg, stable) = Stable::decode_row(&row).map_err(codec("chunk row"))?;
             last = stable.record.max(last);
             let id = chunk_of_key(&key).ok_or_else(|| inconsistent(format!("chunk key {key:?}")))?;
-            chunks.insert(id, (sorted.group_of(pg, id), stable));
+            chunks.insert(id, (splits.pg_of(pg, id), stable));
         }
         for (key, row) in meta.rows(uuid, MetaTable::Pgs)? {
             let (record, table) = Operations::decode_row(&row).map_err(codec("placement group row"))?;
@@ -94,27 +94,27 @@ impl Recovered {
             pgs.insert(id, (record, table));
         }
         let dirty = DirtyIndex::default();
-        let last = last.max(sorted.newest_record());
-        Ok(Self { chunks, pgs, sorted, dirty, tail, head: tail, next_record: last + 1, groups: 0, note })
+        let last = last.max(splits.newest_record());
+        Ok(Self { chunks, pgs, splits, dirty, tail, head: tail, next_record: last + 1, groups: 0, progress })
     }
 
     /// Replays a record as the pipeline applies a durable one, but skips rows that already include it.
-    fn fold(&mut self, record: &Record, placed: Option<UnitId>, number: u64, at: Position) {
+    fn replay(&mut self, record: &Record, placed: Option<UnitId>, number: u64, at: Position) {
         self.next_record = self.next_record.max(number + 1);
         let mut id = record.pg;
-        if record.kind.is_of_chunk() {
-            id = self.sorted.group_of(record.pg, record.chunk);
+        if record.kind.is_chunk_change() {
+            id = self.splits.pg_of(record.pg, record.chunk);
             let (pg, stable) = self.chunks.entry(record.chunk).or_insert((id, Stable::default()));
             if number > stable.record {
                 *pg = id;
-                stable.fold(record, placed, number, &mut Vec::new());
+                stable.apply(record, placed, number, &mut Vec::new());
                 self.dirty.mark(DirtyKey::Chunk(record.chunk), at);
                 if !stable.exists {
                     self.chunks.remove(&record.chunk);
                 }
             }
         }
-        if self.sorted.of(id.pool).is_some_and(|sorted| number < sorted.before) && !self.pgs.contains_key(&id) {
+        if self.splits.get(id.pool).is_some_and(|sorted| number < sorted.before) && !self.pgs.contains_key(&id) {
             return;
         }
         let (last, table) = self.pgs.entry(id).or_default();
@@ -130,11 +130,11 @@ impl Recovered {
 }
 
 /// Loads the progress record. Without one of this generation it returns zero counts.
-fn known_note(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Note, OpenError> {
+fn load_progress(meta: &dyn MetaStore, superblock: &Superblock) -> Result<ProgressRecord, OpenError> {
     let row = meta.rows(superblock.uuid, MetaTable::Notes)?.into_iter().find(|(key, _)| key.is_empty());
-    let note = row.map(|(_, row)| Note::decode_row(&row)).transpose().map_err(codec("progress record"))?;
+    let note = row.map(|(_, row)| ProgressRecord::decode_row(&row)).transpose().map_err(codec("progress record"))?;
     let generation = superblock.generation;
-    Ok(note.filter(|note| note.generation == generation).unwrap_or(Note { generation, batches: 0, group: 0 }))
+    Ok(note.filter(|note| note.generation == generation).unwrap_or(ProgressRecord { generation, batches: 0, group: 0 }))
 }
 
 fn chunk_of_key(key: &[u8]) -> Option<ChunkId> {

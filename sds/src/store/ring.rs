@@ -93,7 +93,7 @@ impl Ring {
 
     /// Allocates a group at the head and releases its `promised` reserved bytes. Returns the group's position and
     /// device offset.
-    pub(super) fn place(&mut self, group_bytes: u64, promised: u64) -> (Position, u64) {
+    pub(super) fn allocate(&mut self, group_bytes: u64, promised: u64) -> (Position, u64) {
         let at = Position { lsn: start_of(self.head.lsn, group_bytes, self.bytes), sequence: self.head.sequence };
         self.reserved -= promised;
         self.head = Position { lsn: at.lsn + group_bytes, sequence: at.sequence + 1 };
@@ -193,7 +193,7 @@ impl Header {
 
 /// The maxima over all group headers in the ring, including those before the tail.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct HeaderMaxima {
     /// The highest group sequence, even if that group is torn; 0 if there is none.
     pub(super) group: u64,
     /// The highest count of durable `sds_local.db` batches.
@@ -201,7 +201,7 @@ pub(super) struct Seen {
 }
 
 /// A group as replay found it.
-pub(super) struct Group {
+pub(super) struct JournalGroup {
     /// The group's position in the journal.
     pub(super) at: Position,
     /// Its records, encoded.
@@ -216,7 +216,7 @@ pub(super) struct Replay<'a> {
     geometry: Geometry,
     uuid: DeviceUuid,
     generation: u64,
-    pub(super) seen: Seen,
+    pub(super) maxima: HeaderMaxima,
     /// Where the next group should be.
     pub(super) next: Position,
 }
@@ -230,13 +230,13 @@ impl<'a> Replay<'a> {
         tail: Position,
     ) -> Result<Self, OpenError> {
         let (uuid, generation) = (identity.uuid, identity.generation);
-        let mut replay = Self { device, geometry, uuid, generation, seen: Seen::default(), next: tail };
-        replay.seen = replay.look()?;
+        let mut replay = Self { device, geometry, uuid, generation, maxima: HeaderMaxima::default(), next: tail };
+        replay.maxima = replay.scan_headers()?;
         Ok(replay)
     }
 
     /// Returns the next group, or `None` at the end of the journal.
-    pub(super) fn next_group(&mut self) -> Result<Option<Group>, OpenError> {
+    pub(super) fn next_group(&mut self) -> Result<Option<JournalGroup>, OpenError> {
         let ring = self.geometry.journal_bytes;
         for lsn in [self.next.lsn, self.next.lsn.next_multiple_of(ring)] {
             let at = Position { lsn, sequence: self.next.sequence };
@@ -250,39 +250,39 @@ impl<'a> Replay<'a> {
         Ok(None)
     }
 
-    fn group_at(&self, at: Position) -> Result<Option<Group>, OpenError> {
+    fn group_at(&self, at: Position) -> Result<Option<JournalGroup>, OpenError> {
         let inside = at.lsn % self.geometry.journal_bytes;
         let offset = self.geometry.journal_offset() + inside;
-        let block = device::read_now(self.device, offset, HEADER_BYTES)?;
+        let block = device::read_blocking(self.device, offset, HEADER_BYTES)?;
         let Some(header) = Header::decode(&block, self.uuid, self.generation) else { return Ok(None) };
         let end = inside + HEADER_BYTES as u64 + u64::from(header.payload_bytes);
         if header.at != at || end > self.geometry.journal_bytes {
             return Ok(None);
         }
-        let payload = device::read_now(self.device, offset + HEADER_BYTES as u64, header.payload_bytes as usize)?;
+        let payload = device::read_blocking(self.device, offset + HEADER_BYTES as u64, header.payload_bytes as usize)?;
         if crc32c::crc32c(&payload) != header.payload_crc {
             return Ok(None);
         }
         let (records, first_record) = (header.records, header.first_record);
-        Ok(Some(Group { at, payload: payload.freeze(), records, first_record }))
+        Ok(Some(JournalGroup { at, payload: payload.freeze(), records, first_record }))
     }
 
     /// Fails if a later group follows the unreadable one. A torn last group is normal, but a gap means that
     /// acknowledged writes are lost, and the device must not start without them.
     const fn check_end(&self) -> Result<(), OpenError> {
-        if self.seen.group > self.next.sequence {
+        if self.maxima.group > self.next.sequence {
             let offset = self.geometry.journal_offset() + self.next.lsn % self.geometry.journal_bytes;
             return Err(OpenError::JournalCorrupt { sequence: self.next.sequence, offset });
         }
         Ok(())
     }
 
-    fn look(&self) -> Result<Seen, OpenError> {
+    fn scan_headers(&self) -> Result<HeaderMaxima, OpenError> {
         const SCAN_BYTES: u64 = 1 << 20;
         let start = self.geometry.journal_offset();
-        let mut seen = Seen::default();
+        let mut seen = HeaderMaxima::default();
         for offset in (start..start + self.geometry.journal_bytes).step_by(SCAN_BYTES as usize) {
-            let bytes = device::read_now(self.device, offset, SCAN_BYTES as usize)?;
+            let bytes = device::read_blocking(self.device, offset, SCAN_BYTES as usize)?;
             for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
                 let Some(header) = Header::decode(block, self.uuid, self.generation) else { continue };
                 if header.at.lsn % self.geometry.journal_bytes != at {
@@ -311,7 +311,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_group_of_before_notes_were_kept_is_read() {
+    fn a_group_header_without_a_batch_count_is_readable() {
         let hex = EARLIER.concat();
         let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
         let mut block: Vec<u8> = bytes.collect();

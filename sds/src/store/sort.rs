@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use super::{
     Store,
     checkpoint::device_row,
-    config::RememberedConfig,
+    config::PersistedConfig,
     error::Poison,
     meta::{Batch, Table},
     pg,
@@ -33,16 +33,16 @@ use super::{
 
 /// The PG count by which a pool's chunks are assigned to PGs on this device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sorting {
+pub struct PoolPgCount {
     /// The pool.
     pub pool: PoolId,
     /// The number of PGs; a power of two.
     pub pg_count: u32,
 }
 
-impl Sorting {
+impl PoolPgCount {
     /// Returns the current PG of a chunk that was in `pg` before a split. PGs of other pools are returned unchanged.
-    pub fn group_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
+    pub fn pg_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
         if pg.pool != self.pool {
             return pg;
         }
@@ -50,7 +50,7 @@ impl Sorting {
     }
 
     /// Returns the new PGs that split off `pg` when the count grew from `from`, excluding `pg` itself.
-    pub fn halves(&self, pg: PgId, from: u32) -> impl Iterator<Item = PgId> + use<> {
+    pub fn children(&self, pg: PgId, from: u32) -> impl Iterator<Item = PgId> + use<> {
         let (pool, to) = (self.pool, self.pg_count);
         let others = (1..).map_while(move |step: u32| from.checked_mul(step)?.checked_add(pg.index.0));
         let others = others.take_while(move |index| *index < to);
@@ -62,14 +62,14 @@ impl Sorting {
 
 /// A pool's last PG split, as stored in the device row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Sorted {
-    pub(super) into: Sorting,
+pub(super) struct PoolSplit {
+    pub(super) into: PoolPgCount,
     /// Number of the first journal record after the split. Replay does not recreate a PG without a row from earlier
     /// records.
     pub(super) before: u64,
 }
 
-wire_fields!(Sorting { pool, pg_count });
+wire_fields!(PoolPgCount { pool, pg_count });
 
 /// Maximum pools in a device row: the current pool, and former pools that still have PGs on the device.
 const MAX_POOLS: usize = 1024;
@@ -77,20 +77,20 @@ const MAX_POOLS: usize = 1024;
 /// The last split of each pool that has PGs on this device, with the current pool last. A device may move to another
 /// pool and back while its old replicas still exist.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct SortedPools(Vec<Sorted>);
+pub(super) struct PoolSplits(Vec<PoolSplit>);
 
-impl SortedPools {
-    pub(super) fn of(&self, pool: PoolId) -> Option<Sorted> {
+impl PoolSplits {
+    pub(super) fn get(&self, pool: PoolId) -> Option<PoolSplit> {
         self.0.iter().find(|sorted| sorted.into.pool == pool).copied()
     }
 
-    pub(super) fn last(&self) -> Option<Sorted> {
+    pub(super) fn last(&self) -> Option<PoolSplit> {
         self.0.last().copied()
     }
 
     /// Returns a chunk's current PG. Rows and records from before a split name the parent PG.
-    pub(super) fn group_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
-        self.of(pg.pool).map_or(pg, |sorted| sorted.into.group_of(pg, chunk))
+    pub(super) fn pg_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
+        self.get(pg.pool).map_or(pg, |sorted| sorted.into.pg_of(pg, chunk))
     }
 
     /// Returns the number of the last record before the latest split, a lower bound for record numbering after
@@ -100,7 +100,7 @@ impl SortedPools {
     }
 
     /// Returns a copy with `sorted` as the last entry, without the pools for which `is_here` is false.
-    fn with(&self, sorted: Sorted, is_here: impl Fn(PoolId) -> bool) -> Self {
+    fn with(&self, sorted: PoolSplit, is_here: impl Fn(PoolId) -> bool) -> Self {
         let others = self.0.iter().filter(|other| other.into.pool != sorted.into.pool && is_here(other.into.pool));
         let others: Vec<_> = others.copied().collect();
         // Drop the oldest entries beyond the limit. This is not expected, because stale replicas are removed after a
@@ -135,7 +135,7 @@ impl SortedPools {
     }
 }
 
-impl Wire for Sorted {
+impl Wire for PoolSplit {
     fn encode(&self, out: &mut Vec<u8>) {
         self.into.encode(out);
         self.before.encode(out);
@@ -156,33 +156,33 @@ impl Wire for Sorted {
 
 impl Store {
     /// Returns the device's current pool and its PG count, or `None` if not recorded yet.
-    pub fn sorting(&self) -> Option<Sorting> {
-        self.sorted.last().map(|sorted| sorted.into)
+    pub fn pg_count(&self) -> Option<PoolPgCount> {
+        self.splits.last().map(|sorted| sorted.into)
     }
 
     /// Returns the PG count of `pool` on this device, or `None` if not recorded yet.
-    pub fn sorting_of(&self, pool: PoolId) -> Option<Sorting> {
-        self.sorted.of(pool).map(|sorted| sorted.into)
+    pub fn pg_count_of(&self, pool: PoolId) -> Option<PoolPgCount> {
+        self.splits.get(pool).map(|sorted| sorted.into)
     }
 
     /// Iterates over the PGs that have any state in this store.
-    pub fn groups(&self) -> impl Iterator<Item = PgId> {
+    pub fn pg_ids(&self) -> impl Iterator<Item = PgId> {
         self.pgs.keys().copied()
     }
 
     /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for ring space.
-    pub const fn expect_sort(&mut self, due: bool) {
-        self.checkpoint.hold(due);
+    pub const fn set_split_pending(&mut self, due: bool) {
+        self.checkpoint.set_paused(due);
     }
 
     /// Whether no checkpoint is running and no change waits for one, so that all pending changes have ring space.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_checkpoint_idle(&self) -> bool {
         !self.checkpoint.is_active() && !self.pipeline.has_waiting()
     }
 
     /// Whether no checkpoint is running and all submitted changes are durable.
-    pub fn is_at_rest(&self) -> bool {
-        self.is_quiet() && self.pipeline.is_idle()
+    pub fn is_quiesced(&self) -> bool {
+        self.is_checkpoint_idle() && self.pipeline.is_idle()
     }
 
     /// Splits a pool's `from` PGs into `into.pg_count` and persists `configs`, the new PGs' configurations. The owner
@@ -191,25 +191,25 @@ impl Store {
     ///
     /// # Errors
     /// When the device is or goes out of service.
-    pub async fn sort(
+    pub async fn split_pgs(
         &mut self,
-        into: Sorting,
+        into: PoolPgCount,
         from: u32,
-        configs: &[(PgId, RememberedConfig)],
+        configs: &[(PgId, PersistedConfig)],
     ) -> Result<Vec<Durable>, Poison> {
         let mut durable = Vec::new();
-        self.checkpoint.hold(true);
-        std::future::poll_fn(|context| self.poll_rest(context, &mut durable)).await?;
-        let sorted = Sorted { into, before: self.pipeline.records() };
-        let sorted = self.sorted.with(sorted, |pool| self.pgs.keys().any(|pg| pg.pool == pool));
-        let tables = self.tables_of(into, from);
+        self.checkpoint.set_paused(true);
+        std::future::poll_fn(|context| self.poll_quiesced(context, &mut durable)).await?;
+        let sorted = PoolSplit { into, before: self.pipeline.records() };
+        let sorted = self.splits.with(sorted, |pool| self.pgs.keys().any(|pg| pg.pool == pool));
+        let tables = self.split_tables(into, from);
         let mut rows = Vec::with_capacity(tables.len() + configs.len() + 1);
         for (id, table) in &tables {
-            let record = self.pgs.get(id).or_else(|| self.pgs.get(&was(*id, from))).map_or(0, |pg| pg.record);
+            let record = self.pgs.get(id).or_else(|| self.pgs.get(&parent_pg(*id, from))).map_or(0, |pg| pg.record);
             rows.push((Table::Pgs, pg::row_key(*id), Some(table.encode_row(record))));
         }
         #[cfg(test)]
-        if super::tests::is_planted(super::tests::Bug::SortCountAlone) {
+        if super::tests::is_planted(super::tests::Bug::SplitCountAlone) {
             rows.clear();
         }
         rows.extend(configs.iter().map(|(id, known)| (Table::Configs, pg::row_key(*id), Some(known.encode_row()))));
@@ -225,15 +225,15 @@ impl Store {
         if let Some(poison) = &self.poison {
             return Err(poison.clone());
         }
-        self.sorted = sorted;
-        self.take_apart(into, from, tables);
-        self.checkpoint.hold(false);
-        self.settle();
+        self.splits = sorted;
+        self.reassign_chunks(into, from, tables);
+        self.checkpoint.set_paused(false);
+        self.advance();
         Ok(durable)
     }
 
     /// Ready when all submitted changes are durable and no checkpoint is running.
-    fn poll_rest(&mut self, context: &mut Context<'_>, durable: &mut Vec<Durable>) -> Poll<Result<(), Poison>> {
+    fn poll_quiesced(&mut self, context: &mut Context<'_>, durable: &mut Vec<Durable>) -> Poll<Result<(), Poison>> {
         loop {
             if let Some(poison) = &self.poison {
                 return Poll::Ready(Err(poison.clone()));
@@ -242,10 +242,10 @@ impl Store {
                 Poll::Ready(Ok(more)) => durable.extend(more),
                 Poll::Ready(Err(poison)) => return Poll::Ready(Err(poison)),
                 #[cfg(test)]
-                Poll::Pending if super::tests::is_planted(super::tests::Bug::SortBesideCheckpoint) => {
+                Poll::Pending if super::tests::is_planted(super::tests::Bug::SplitDuringCheckpoint) => {
                     return Poll::Ready(Ok(()));
                 }
-                Poll::Pending if self.is_at_rest() => return Poll::Ready(Ok(())),
+                Poll::Pending if self.is_quiesced() => return Poll::Ready(Ok(())),
                 Poll::Pending => return Poll::Pending,
             }
         }
@@ -253,32 +253,32 @@ impl Store {
 
     /// Builds the operation table of each PG after the split. Nothing is pending, so the visible and durable tables are
     /// equal. A child PG that already exists keeps its own table and only gains the chunks.
-    fn tables_of(&self, into: Sorting, from: u32) -> BTreeMap<PgId, pg::Operations> {
+    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg::Operations> {
         let mut tables = BTreeMap::new();
         for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
-            let halves = into.halves(*id, from).filter(|half| !self.pgs.contains_key(half));
-            for half in halves.chain([*id]) {
+            let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
+            for child in children.chain([*id]) {
                 let mut table = entry.durable.clone();
-                table.retain_chunks(|chunk| into.group_of(half, chunk) == half);
-                tables.insert(half, table);
+                table.retain_chunks(|chunk| into.pg_of(child, chunk) == child);
+                tables.insert(child, table);
             }
         }
         tables
     }
 
-    fn take_apart(&mut self, into: Sorting, from: u32, tables: BTreeMap<PgId, pg::Operations>) {
+    fn reassign_chunks(&mut self, into: PoolPgCount, from: u32, tables: BTreeMap<PgId, pg::Operations>) {
         for (id, table) in tables {
             self.space.release(id);
             match self.pgs.get_mut(&id) {
                 Some(entry) => (entry.visible, entry.durable) = (table.clone(), table),
                 None => {
-                    let record = self.pgs.get(&was(id, from)).map_or(0, |whole| whole.record);
+                    let record = self.pgs.get(&parent_pg(id, from)).map_or(0, |whole| whole.record);
                     self.pgs.insert(id, pg::Pg::new(record, table));
                 }
             }
         }
         for (id, chunk) in &mut self.chunks {
-            let (before, now) = (chunk.pg, into.group_of(chunk.pg, *id));
+            let (before, now) = (chunk.pg, into.pg_of(chunk.pg, *id));
             if now != before {
                 let state = chunk.state();
                 chunk.pg = now;
@@ -290,6 +290,6 @@ impl Store {
 }
 
 /// Returns the parent of `pg` at the time when the pool had `from` PGs.
-pub fn was(pg: PgId, from: u32) -> PgId {
+pub fn parent_pg(pg: PgId, from: u32) -> PgId {
     PgId { index: PgIndex(pg.index.0 & (from - 1)), ..pg }
 }

@@ -46,14 +46,14 @@ impl Geometry {
     /// Up to half of the journal fills before a checkpoint writes blocks back, so a larger journal coalesces more
     /// writes and absorbs longer bursts. The upper bound exists because those blocks are also in memory, and opening
     /// reads the whole journal.
-    pub const fn usual_journal(total: u64) -> u64 {
-        const LEAST: u64 = 64 << 20;
-        const MOST: u64 = 1 << 30;
+    pub const fn default_journal_bytes(total: u64) -> u64 {
+        const MIN: u64 = 64 << 20;
+        const MAX: u64 = 1 << 30;
         let share = total / 64;
-        if share < LEAST {
-            LEAST
-        } else if share > MOST {
-            MOST
+        if share < MIN {
+            MIN
+        } else if share > MAX {
+            MAX
         } else {
             share
         }
@@ -63,7 +63,7 @@ impl Geometry {
     ///
     /// # Errors
     /// If that is too small for the journal and one unit.
-    pub fn divide(total: u64, journal_bytes: u64) -> Result<Self, OpenError> {
+    pub fn for_size(total: u64, journal_bytes: u64) -> Result<Self, OpenError> {
         let journal_bytes = journal_bytes.next_multiple_of(UNIT).max(MIN_JOURNAL);
         let front = 2 * UNIT + journal_bytes;
         let needed = front + UNIT;
@@ -116,13 +116,13 @@ pub struct Superblock {
     pub geometry: Geometry,
     /// The device was reinitialised (S13) and the MDM does not know yet. Persisted so that after a crash the device
     /// does not appear to still hold the data of its PGs.
-    pub emptied: bool,
+    pub reinitialized: bool,
     /// The device may have layers above 0. Never reset.
     pub layered: bool,
 }
 
-/// In `flags`: see [`Superblock::emptied`].
-const EMPTIED: u32 = 1;
+/// In `flags`: see [`Superblock::reinitialized`].
+const REINITIALIZED: u32 = 1;
 
 impl Superblock {
     fn addresses(geometry: &Geometry) -> [u64; 2] {
@@ -144,7 +144,7 @@ impl Superblock {
         self.incarnation.encode(&mut out);
         self.geometry.journal_bytes.encode(&mut out);
         self.geometry.units.encode(&mut out);
-        (if self.emptied { EMPTIED } else { 0 }).encode(&mut out);
+        (if self.reinitialized { REINITIALIZED } else { 0 }).encode(&mut out);
         debug_assert_eq!(out.len(), ENCODED_BYTES);
         let mut buffer = AlignedBuffer::padded(&out);
         if let Some(label) = label {
@@ -189,21 +189,21 @@ impl Superblock {
             generation: reader.get()?,
             incarnation: reader.get()?,
             geometry: Geometry { journal_bytes: reader.get()?, units: reader.get()? },
-            emptied: false,
+            reinitialized: false,
             layered: false,
         };
-        superblock.emptied = reader.get::<u32>()? & EMPTIED != 0;
+        superblock.reinitialized = reader.get::<u32>()? & REINITIALIZED != 0;
         Ok((superblock, own))
     }
 
     /// Reads both copies and returns the newest valid one. Copy 1 is at the start of the data file if there are two
     /// files; otherwise copy 0 gives its offset.
     pub(super) fn read(device: &dyn Device) -> Result<Self, OpenError> {
-        let (capacity, front_bytes) = (device.capacity(), device.split());
+        let (capacity, front_bytes) = (device.capacity(), device.data_file_offset());
         if capacity < 2 * UNIT {
             return Err(OpenError::TooSmall { bytes: capacity, needed: 2 * UNIT });
         }
-        let first_block = device::read_now(device, 0, ALIGNMENT)?;
+        let first_block = device::read_blocking(device, 0, ALIGNMENT)?;
         let first = Self::decode(&first_block, 0);
         let second_at = match (&first, front_bytes) {
             (_, Some(front)) => Some(front),
@@ -214,7 +214,7 @@ impl Superblock {
         };
         let second = match second_at {
             Some(at) if at + ALIGNMENT as u64 <= capacity => {
-                Self::decode(&device::read_now(device, at, ALIGNMENT)?, at)
+                Self::decode(&device::read_blocking(device, at, ALIGNMENT)?, at)
             }
             _ => Err(OpenError::NotFormatted),
         };
@@ -253,7 +253,7 @@ impl Superblock {
         let fields = Self::decode_fields(&mut Reader::new(&damaged[CRC_AT + 4..])).ok();
         let named = fields.map(|(superblock, _)| superblock.geometry.journal_bytes / UNIT + 1);
         for unit in named.filter(|unit| *unit < units).into_iter().chain(1..units.min(MAX_JOURNAL_UNITS)) {
-            let block = device::read_now(device, unit * UNIT, ALIGNMENT)?;
+            let block = device::read_blocking(device, unit * UNIT, ALIGNMENT)?;
             if Self::decode(&block, unit * UNIT).is_ok() {
                 return Ok(Some(unit * UNIT));
             }
@@ -278,7 +278,7 @@ impl Superblock {
     }
 
     fn label(&self, device: &dyn Device) -> Option<Label> {
-        Label::of(device, self.geometry.total_bytes(), self.uuid.0)
+        Label::for_device(device, self.geometry.total_bytes(), self.uuid.0)
     }
 }
 

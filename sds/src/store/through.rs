@@ -18,9 +18,9 @@ use tokio::sync::oneshot;
 use super::{
     Store,
     blocks::BlockSet,
-    chunk::{Chunk, Source, assemble},
+    chunk::{BlockSource, Chunk, assemble},
     error::ReadError,
-    layers::{Layer, Spot},
+    layers::{BlockSlot, Layer},
     read::Read,
     types::{BlockRange, ReadData},
 };
@@ -32,19 +32,19 @@ const INLINE_PIECES: usize = 4;
 
 impl Store {
     /// Reads whole blocks of a chunk stack through `view`, including all changes submitted before this call.
-    pub fn read_through(&mut self, view: &View, place: ChunkId, range: BlockRange) -> Read {
-        let Some(entry) = self.chunks.get(&place).filter(|entry| !is_plain(entry, view, place, range)) else {
-            return self.read(place, range);
+    pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
+        let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
+            return self.read(stack, range);
         };
         if let Some(poison) = &self.poison {
-            return Read::ready(place, Err(poison.clone().into()));
+            return Read::ready(stack, Err(poison.clone().into()));
         }
-        let (sources, spots) = seen(entry, view, place, range);
+        let (sources, slots) = visible_sources(entry, view, stack, range);
         let version = entry.state().version();
-        let pieces = pieces(&spots);
-        let job = Job { place, range, sources, version };
+        let pieces = pieces(&slots);
+        let job = ReadJob { place: stack, range, sources, version };
         let offset = |piece: &Piece| {
-            self.superblock.geometry.unit_offset(piece.spot.unit.0) + u64::from(piece.spot.at) * u64::from(BLOCK_SIZE)
+            self.superblock.geometry.unit_offset(piece.slot.unit.0) + u64::from(piece.slot.at) * u64::from(BLOCK_SIZE)
         };
         let bytes: usize = pieces.iter().map(|piece| piece.count * BLOCK).sum();
         if pieces.len() <= INLINE_PIECES && bytes <= SMALL_READ_BYTES {
@@ -53,17 +53,17 @@ impl Store {
                 self.device.try_read(offset(piece), &mut buffer).then_some((piece.first, buffer))
             };
             if let Some(buffers) = pieces.iter().map(read).collect() {
-                return Read::ready(place, job.finish(buffers));
+                return Read::ready(stack, job.finish(buffers));
             }
         }
         let ops: Vec<_> = pieces.iter().map(|piece| (*piece, offset(piece))).collect();
         let (sender, receiver) = oneshot::channel();
-        let gathered = Gathered { job, buffers: Vec::new(), missing: ops.len(), sender };
+        let gathered = PartialRead { job, buffers: Vec::new(), missing: ops.len(), sender };
         let gathered = Arc::new(Mutex::new(Some(gathered)));
         for (piece, offset) in ops {
             let mut blocks = BlockSet::EMPTY;
-            (piece.spot.at.into()..).take(piece.count).for_each(|block| blocks.insert(block));
-            let (pin, gathered) = (self.pin(piece.spot.unit, blocks), Arc::clone(&gathered));
+            (piece.slot.at.into()..).take(piece.count).for_each(|block| blocks.insert(block));
+            let (pin, gathered) = (self.pin(piece.slot.unit, blocks), Arc::clone(&gathered));
             let done = move |outcome| {
                 drop(pin);
                 let mut gathered = gathered.lock().unwrap_or_else(PoisonError::into_inner);
@@ -71,56 +71,61 @@ impl Store {
             };
             self.device.submit(Op::Read { offset, length: piece.count * BLOCK }, Box::new(done));
         }
-        Read::waiting(place, receiver)
+        Read::waiting(stack, receiver)
     }
 
     /// Like [`Self::written`], for the blocks that have data in `view`.
-    pub fn written_through(&self, view: &View, place: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
-        let Some(entry) = self.chunks.get(&place).filter(|entry| !is_plain(entry, view, place, range)) else {
-            return self.written(place, range);
+    pub fn written_through(&self, view: &View, stack: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
+        let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
+            return self.written(stack, range);
         };
         if self.poison.is_some() {
-            return BlockSet::of(range).0;
+            return BlockSet::from_range(range).0;
         }
-        let (sources, _) = seen(entry, view, place, range);
+        let (sources, _) = visible_sources(entry, view, stack, range);
         let mut written = BlockSet::EMPTY;
-        let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, Source::Hole));
+        let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
         data.for_each(|(block, _)| written.insert(block));
         written.0
     }
 }
 
 /// Whether the chunk stack has only layer 0 and `view` shows all of `range` from it.
-fn is_plain(entry: &Chunk, view: &View, place: ChunkId, range: BlockRange) -> bool {
-    entry.shown().layers.is_none() && view.blocks(LayerId(0), place.index) >= range.blocks().end
+fn is_plain(entry: &Chunk, view: &View, stack: ChunkId, range: BlockRange) -> bool {
+    entry.visible().layers.is_none() && view.blocks(LayerId(0), stack.index) >= range.blocks().end
 }
 
 /// Returns the source of each block in `view`, and the slot of each block that is on disk.
-fn seen(entry: &Chunk, view: &View, place: ChunkId, range: BlockRange) -> (Vec<Source>, Vec<Option<Spot>>) {
-    let shown = entry.shown();
+fn visible_sources(
+    entry: &Chunk,
+    view: &View,
+    stack: ChunkId,
+    range: BlockRange,
+) -> (Vec<BlockSource>, Vec<Option<BlockSlot>>) {
+    let shown = entry.visible();
     let mut sources = entry.sources(range);
-    let mut spots = vec![None; sources.len()];
-    let end = view.blocks(LayerId(0), place.index);
+    let mut slots = vec![None; sources.len()];
+    let end = view.blocks(LayerId(0), stack.index);
     for (index, block) in range.blocks().enumerate() {
         if block >= end {
-            sources[index] = Source::Hole;
-        } else if matches!(sources[index], Source::Disk { .. }) {
-            spots[index] = shown.unit.map(|unit| Spot { unit, at: block as u8 });
+            sources[index] = BlockSource::Hole;
+        } else if matches!(sources[index], BlockSource::Disk { .. }) {
+            slots[index] = shown.unit.map(|unit| BlockSlot { unit, at: block as u8 });
         }
     }
-    let Some(layers) = &shown.layers else { return (sources, spots) };
+    let Some(layers) = &shown.layers else { return (sources, slots) };
     for (index, block) in range.blocks().enumerate() {
-        let decides = |layer: &&Layer| layer.says(block) && block < view.blocks(layer.number, place.index);
+        let decides = |layer: &&Layer| layer.has_entry(block) && block < view.blocks(layer.number, stack.index);
         let Some(newest) = layers.all.iter().rfind(decides) else { continue };
-        (sources[index], spots[index]) = match newest.find(block) {
-            None => (Source::Hole, None),
-            Some(held) => match layers.overlay.get(&held.spot()) {
-                Some(dirty) => (Source::Memory { data: dirty.data.clone(), checksum: held.checksum }, None),
-                None => (Source::Disk { checksum: held.checksum }, Some(held.spot())),
+        (sources[index], slots[index]) = match newest.find(block) {
+            None => (BlockSource::Hole, None),
+            Some(held) => match layers.overlay.get(&held.slot()) {
+                Some(dirty) => (BlockSource::Memory { data: dirty.data.clone(), checksum: held.checksum }, None),
+                None => (BlockSource::Disk { checksum: held.checksum }, Some(held.slot())),
             },
         };
     }
-    (sources, spots)
+    (sources, slots)
 }
 
 /// An extent: blocks that are contiguous both in the requested range and on the device.
@@ -129,36 +134,36 @@ struct Piece {
     /// Index of the first block, relative to the requested range.
     first: usize,
     count: usize,
-    spot: Spot,
+    slot: BlockSlot,
 }
 
-fn pieces(spots: &[Option<Spot>]) -> Vec<Piece> {
+fn pieces(slots: &[Option<BlockSlot>]) -> Vec<Piece> {
     let mut pieces: Vec<Piece> = Vec::new();
-    for (index, spot) in spots.iter().enumerate() {
-        let Some(spot) = *spot else { continue };
+    for (index, slot) in slots.iter().enumerate() {
+        let Some(slot) = *slot else { continue };
         match pieces.last_mut() {
             Some(last)
                 if last.first + last.count == index
-                    && last.spot.unit == spot.unit
-                    && usize::from(last.spot.at) + last.count == usize::from(spot.at) =>
+                    && last.slot.unit == slot.unit
+                    && usize::from(last.slot.at) + last.count == usize::from(slot.at) =>
             {
                 last.count += 1;
             }
-            _ => pieces.push(Piece { first: index, count: 1, spot }),
+            _ => pieces.push(Piece { first: index, count: 1, slot }),
         }
     }
     pieces
 }
 
 /// The state needed to verify and assemble a read once the disk IO completes.
-struct Job {
+struct ReadJob {
     place: ChunkId,
     range: BlockRange,
-    sources: Vec<Source>,
+    sources: Vec<BlockSource>,
     version: Option<Version>,
 }
 
-impl Job {
+impl ReadJob {
     /// Verifies and assembles the extents read from disk, each given with the index of its first block in the range.
     fn finish(self, mut buffers: Vec<(usize, BytesMut)>) -> Result<ReadData, ReadError> {
         for (first, buffer) in &buffers {
@@ -170,7 +175,7 @@ impl Job {
                 }
             }
         }
-        let checksums = self.sources.iter().map(Source::checksum).collect();
+        let checksums = self.sources.iter().map(BlockSource::checksum).collect();
         let data = match buffers.as_slice() {
             [] => assemble(&self.sources),
             [(_, all)] if all.len() == self.range.bytes() => buffers.remove(0).1.freeze(),
@@ -186,14 +191,14 @@ impl Job {
     }
 }
 
-struct Gathered {
-    job: Job,
+struct PartialRead {
+    job: ReadJob,
     buffers: Vec<(usize, BytesMut)>,
     missing: usize,
     sender: oneshot::Sender<Result<ReadData, ReadError>>,
 }
 
-impl Gathered {
+impl PartialRead {
     /// Adds the result of one extent's read. Returns `None` once the whole read has completed or failed.
     fn add(mut self, first: usize, outcome: Result<Done, DeviceError>) -> Option<Self> {
         let chunk = self.job.place;

@@ -63,7 +63,7 @@ impl BlockRange {
 
     /// Returns the smallest block range that covers these bytes, for read-modify-write (S15), or `None` if they exceed
     /// the chunk.
-    pub const fn around(offset: u32, length: u32) -> Option<Self> {
+    pub const fn covering(offset: u32, length: u32) -> Option<Self> {
         let Some(end) = offset.checked_add(length) else { return None };
         let start = offset - offset % BLOCK_SIZE;
         Self::from_bytes(start, end.next_multiple_of(BLOCK_SIZE) - start)
@@ -119,7 +119,7 @@ impl Run {
     }
 
     /// Whether the lengths of data and checksums match the block count. The store refuses other runs.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_well_formed(&self) -> bool {
         match &self.data {
             None => self.checksums.is_empty(),
             Some(data) => data.len() == self.blocks.bytes() && self.checksums.len() == usize::from(self.blocks.count()),
@@ -136,7 +136,7 @@ pub struct LayerRun {
     pub run: Run,
     /// For a run without data: `true` records zero markers, which hide lower layers; `false` unmaps the blocks from
     /// this layer.
-    pub hides: bool,
+    pub is_zero_marker: bool,
 }
 
 /// The scope of operation ids, which are unique per (SDC, volume) (S7).

@@ -9,28 +9,28 @@ use pflex_proto::{
 };
 
 use super::{
-    convert::{client, operation, run_of, run_of_blocks},
-    departed::Departed,
+    convert::{block_run_to_store_run, to_store_client, to_store_operation, to_store_run},
+    departed::StaleReplicaGc,
     env::Env,
-    layers::{changes_of, holder},
-    merging::Merging,
+    layers::{find_stored_block, image_to_changes},
+    merging::LayerMerger,
     pg_table::PgTable,
-    scrub::Scrub,
+    scrub::ScrubScheduler,
     spans::JournalSpans,
 };
 use crate::{
     payload::Payload,
-    replication::{self, ChunkImage, EffectTicket, Event, Extent, Living, WriteKind},
+    replication::{self, ChunkDelta, EffectTicket, Event, Extent, LiveLayer, WriteKind},
     store::{self, Lane, Store},
 };
 
 /// The reason why the store did not accept a change.
-struct Failed {
+struct ChangeError {
     no_space: bool,
     error: Box<dyn std::error::Error>,
 }
 
-impl From<&'static str> for Failed {
+impl From<&'static str> for ChangeError {
     fn from(why: &'static str) -> Self {
         Self { no_space: false, error: why.into() }
     }
@@ -39,8 +39,8 @@ impl From<&'static str> for Failed {
 /// Executes the effects that change stored data. Borrowed for one effect.
 pub(super) struct StoreWriter<'a> {
     pub(super) env: &'a Env,
-    pub(super) merging: &'a Merging,
-    pub(super) departed: &'a Departed,
+    pub(super) merger: &'a LayerMerger,
+    pub(super) stale_replicas: &'a StaleReplicaGc,
     pub(super) store: &'a mut Store,
     pub(super) pgs: &'a mut PgTable,
 }
@@ -55,12 +55,12 @@ impl StoreWriter<'_> {
         view: Option<Arc<View>>,
         watermark: Sequence,
     ) {
-        let Some(run) = run_of(write.extent, write.kind) else {
+        let Some(run) = to_store_run(write.extent, write.kind) else {
             return self.record_outcome(pg, ticket, Err("ordered write is not block-aligned".into()));
         };
-        let serving = self.pgs.get(&pg).is_some_and(|slot| slot.core.is_serving());
-        if !serving && write.layer != LayerId(0) && write.room.is_none() && run.data.is_some() {
-            self.merging.merge_before_write(self.store, self.pgs, write.chunk);
+        let serving = self.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
+        if !serving && write.layer != LayerId(0) && write.reservation.is_none() && run.data.is_some() {
+            self.merger.merge_before_write(self.store, self.pgs, write.chunk);
         }
         let volatility = self.pgs.volatility(pg);
         let span = JournalSpans::begin(write.trace);
@@ -70,7 +70,7 @@ impl StoreWriter<'_> {
             version: write.version,
             run,
             origin: store::Origin {
-                client: client(write.client),
+                client: to_store_client(write.client),
                 operation: write.operation,
                 low_water: write.low_water,
             },
@@ -82,10 +82,10 @@ impl StoreWriter<'_> {
             None => store.apply(change),
             Some(view) => store.apply_through(change, &view),
         });
-        if let Some(slot) = self.pgs.get_mut(&pg) {
-            slot.journal.push(ticket, span);
-            if slot.failed {
-                slot.journal.fail(self.env.own.device, pg);
+        if let Some(replica) = self.pgs.get_mut(&pg) {
+            replica.journal.push(ticket, span);
+            if replica.failed {
+                replica.journal.fail(self.env.own.device, pg);
             }
         }
     }
@@ -96,19 +96,19 @@ impl StoreWriter<'_> {
         pg: PgId,
         ticket: EffectTicket,
         chunk: ChunkId,
-        image: ChunkImage<Payload>,
+        image: ChunkDelta<Payload>,
         operations: Vec<replication::OperationEntry>,
     ) {
-        let operations = operations.into_iter().map(operation).collect();
+        let operations = operations.into_iter().map(to_store_operation).collect();
         let version = image.version;
         if image.tree.is_some() {
             let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
-            return match changes_of(self.store, chunk, image) {
-                Some(changes) => self.submit(pg, ticket, |store| store.fix_place(fix, changes)),
+            return match image_to_changes(self.store, chunk, image) {
+                Some(changes) => self.submit(pg, ticket, |store| store.fix_stack(fix, changes)),
                 None => self.record_outcome(pg, ticket, Err("chunk fix is not block-aligned".into())),
             };
         }
-        match image.runs.into_iter().map(run_of_blocks).collect() {
+        match image.runs.into_iter().map(block_run_to_store_run).collect() {
             Some(runs) => {
                 let fix = store::Fix { pg, chunk, version, runs, operations };
                 self.submit(pg, ticket, |store| store.fix_chunk(fix));
@@ -118,14 +118,14 @@ impl StoreWriter<'_> {
     }
 
     /// Writes the blocks of a resync.
-    pub(super) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, image: ChunkImage<Payload>) {
+    pub(super) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, image: ChunkDelta<Payload>) {
         if image.tree.is_some() {
-            return match changes_of(self.store, chunk, image) {
+            return match image_to_changes(self.store, chunk, image) {
                 Some(changes) => self.submit(pg, ticket, |store| store.write_layers(pg, chunk, changes)),
                 None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
             };
         }
-        match image.runs.into_iter().map(run_of_blocks).collect() {
+        match image.runs.into_iter().map(block_run_to_store_run).collect() {
             Some(runs) => self.submit(pg, ticket, |store| store.write_blocks(pg, chunk, runs)),
             None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
         }
@@ -141,8 +141,8 @@ impl StoreWriter<'_> {
         last: Sequence,
     ) {
         let snapshot = store::OperationSnapshot {
-            entries: operations.entries.into_iter().map(operation).collect(),
-            low_waters: operations.low_waters.into_iter().map(|(key, low)| (client(key), low)).collect(),
+            entries: operations.entries.into_iter().map(to_store_operation).collect(),
+            low_waters: operations.low_waters.into_iter().map(|(key, low)| (to_store_client(key), low)).collect(),
         };
         let volatility = self.pgs.volatility(pg);
         self.submit(pg, ticket, |store| store.replace_operations(pg, snapshot, watermark, volatility, last));
@@ -150,10 +150,10 @@ impl StoreWriter<'_> {
 
     /// Accepts changes of a PG again after the store refused one.
     pub(super) fn clear_failure(&mut self, pg: PgId, ticket: EffectTicket) {
-        let Some(slot) = self.pgs.get_mut(&pg) else { return };
-        slot.failed = false;
-        slot.last_core = ticket;
-        slot.tickets.push_back((slot.last_asked, ticket));
+        let Some(replica) = self.pgs.get_mut(&pg) else { return };
+        replica.failed = false;
+        replica.last_core_ticket = ticket;
+        replica.tickets.push_back((replica.last_submitted, ticket));
         self.pgs.report_durable(pg);
     }
 
@@ -161,19 +161,19 @@ impl StoreWriter<'_> {
     /// checksum must match the data; otherwise the replica is left unchanged.
     pub(super) fn repair(
         &mut self,
-        scrub: &mut Scrub,
+        scrub: &mut ScrubScheduler,
         pg: PgId,
         ticket: EffectTicket,
-        (chunk, of, version): (ChunkId, Living, Version),
+        (chunk, of, version): (ChunkId, LiveLayer, Version),
         extent: Extent,
         data: Payload,
     ) {
         // The core asks for one block at a time.
-        let known = holder(self.store, &of, chunk, extent);
+        let known = find_stored_block(self.store, &of, chunk, extent);
         let same = known.is_some_and(|(_, checksum)| *data.checksums == [checksum]);
         let holder = known.map_or(chunk, |(holder, _)| holder);
-        let run = run_of(extent, WriteKind::Data(data)).filter(|run| same && run.is_sound());
-        let last = self.pgs.get(&pg).map(|slot| slot.last_asked).unwrap_or_default();
+        let run = to_store_run(extent, WriteKind::Data(data)).filter(|run| same && run.is_well_formed());
+        let last = self.pgs.get(&pg).map(|replica| replica.last_submitted).unwrap_or_default();
         let Some(run) = run else {
             tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: repair rejected: another replica has different data for the same version");
             self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
@@ -192,7 +192,7 @@ impl StoreWriter<'_> {
         });
         self.pgs.report_durable(pg);
         if repaired > 0 {
-            scrub.can_read(chunk);
+            scrub.mark_readable(chunk);
             tracing::warn!(%pg, device = %self.env.own.device, %chunk, ?extent, "repaired unreadable blocks from another replica");
             self.env.counters.repaired_blocks.fetch_add(repaired, Ordering::Relaxed);
         }
@@ -205,32 +205,32 @@ impl StoreWriter<'_> {
         ticket: EffectTicket,
         change: impl FnOnce(&mut store::Store) -> Result<store::Ticket, store::ApplyError>,
     ) {
-        if self.departed.withholds(pg) {
+        if self.stale_replicas.is_partially_deleted(pg) {
             return self.record_outcome(pg, ticket, Err("the local replica is stale and is being deleted".into()));
         }
-        if self.pgs.get(&pg).is_some_and(|slot| !slot.failed) {
+        if self.pgs.get(&pg).is_some_and(|replica| !replica.failed) {
             let outcome = change(self.store);
             let no_space = matches!(outcome, Err(store::ApplyError::NoSpace { .. }));
-            self.record_outcome(pg, ticket, outcome.map_err(|error| Failed { no_space, error: error.into() }));
+            self.record_outcome(pg, ticket, outcome.map_err(|error| ChangeError { no_space, error: error.into() }));
         }
     }
 
-    fn record_outcome(&mut self, pg: PgId, ticket: EffectTicket, outcome: Result<store::Ticket, Failed>) {
-        let Some(slot) = self.pgs.get_mut(&pg) else { return };
-        slot.last_core = ticket;
+    fn record_outcome(&mut self, pg: PgId, ticket: EffectTicket, outcome: Result<store::Ticket, ChangeError>) {
+        let Some(replica) = self.pgs.get_mut(&pg) else { return };
+        replica.last_core_ticket = ticket;
         match outcome {
             Ok(asked) => {
-                slot.last_asked = asked;
-                slot.tickets.push_back((asked, ticket));
+                replica.last_submitted = asked;
+                replica.tickets.push_back((asked, ticket));
                 // S14: a change that waits for journal space does not count as held in memory. This throttles clients
                 // that write faster than the disk, and bounds held but non-durable data by the journal's size.
-                if slot.core.is_writeback() && !self.store.is_waiting(pg) {
-                    self.pgs.push(pg, Event::Held { through: ticket });
+                if replica.core.is_writeback() && !self.store.is_journal_blocked(pg) {
+                    self.pgs.push(pg, Event::Applied { through: ticket });
                 }
             }
-            Err(Failed { no_space, error }) => {
+            Err(ChangeError { no_space, error }) => {
                 tracing::error!(%pg, device = %self.env.own.device, error = error.as_ref(), "replica cannot apply an ordered change and goes out of sync");
-                slot.failed = true;
+                replica.failed = true;
                 // Deliver this before any queued event, so that the core serves no read without knowing of the failure.
                 self.pgs.push_front(pg, Event::StoreFailed { ticket, no_space });
             }

@@ -21,15 +21,17 @@ use super::{
     connection::copied_if_small,
     connections::Connections,
     env::Env,
-    gate::Admitted,
-    heads::Heads,
-    pending::{Asks, Pending},
+    gate::AdmittedRequest,
+    heads::HeadLayers,
+    pending::{PendingRequest, RequestKind},
     requests::{RequestContext, Requests},
     spans::RequestSpan,
     zeros::find_zeros,
 };
 use crate::{
-    admission::{Authority, ConnectionId, Flaw, Heard, Intent, Refused, Sessions, Source, Surroundings},
+    admission::{
+        AdmissionError, AuthContext, Authorization, ConnectionId, IoIntent, LeaderTime, Sessions, Source, TokenFault,
+    },
     payload::Payload,
     replication::{self, ClientFlush, ClientKey, ClientWrite, Event, Extent, Head, RequestId},
     store,
@@ -117,10 +119,10 @@ impl ClientIo {
                 return None;
             }
         };
-        if let Err(Refused { code, why, flaw }) = outcome {
-            if let Some(flaw) = flaw {
+        if let Err(AdmissionError { code, why, fault }) = outcome {
+            if let Some(fault) = fault {
                 let address = cx.connections.get(id).and_then(|connection| connection.address);
-                requests.accounts().record_bad_token(address.map(|address| Source { sdc, address }), flaw);
+                requests.token_usage().record_bad_token(address.map(|address| Source { sdc, address }), fault);
                 cx.env.counters.bad_tokens.fetch_add(1, Relaxed);
             }
             cx.connections.refuse(id, request_id, code, why);
@@ -135,19 +137,20 @@ impl ClientIo {
         id: ConnectionId,
         (sdc, process): (SdcId, ProcessId),
         frame: &Frame,
-    ) -> Result<Option<DeferredOpen>, Refused> {
+    ) -> Result<Option<DeferredOpen>, AdmissionError> {
         let request: OpenSession = frame.message().map_err(malformed)?;
         let nonce: [u8; 16] = rand::random();
-        let heard = Heard::of(&cx.env.log_time, MonotonicTime::now());
-        let now = Surroundings { map: &cx.env.map, heard };
+        let leader_time = LeaderTime::latest(&cx.env.log_time, MonotonicTime::now());
+        let now = AuthContext { map: &cx.env.map, leader_time };
         let opened = self.sessions.open(id, (sdc, process), &request, &nonce, now).inspect_err(|refused| {
-            let Refused { code, why, .. } = refused;
+            let AdmissionError { code, why, .. } = refused;
             tracing::debug!(%sdc, volume = %request.volume, ?code, why, "session refused");
             request_keys(cx.env, refused);
         })?;
-        let reply = SessionOpened { session: opened.session, nonce, log_time: heard.map_or(LogTime(0), Heard::now) };
+        let reply =
+            SessionOpened { session: opened.session, nonce, log_time: leader_time.map_or(LogTime(0), LeaderTime::now) };
         let reply = DeferredOpen { connection: id, request_id: frame.header.request_id, reply };
-        let Some((sdc, volume)) = opened.retires else {
+        let Some((sdc, volume)) = opened.supersedes else {
             reply.send(cx.connections);
             return Ok(None);
         };
@@ -162,9 +165,9 @@ impl ClientIo {
         cx: &mut RequestContext<'_>,
         id: ConnectionId,
         frame: &Frame,
-    ) -> Result<(), Refused> {
-        let (ReadRequest { io }, token) = unsealed(frame)?;
-        self.begin_read(requests, cx, id, frame, (&io, token), Asks::Read)
+    ) -> Result<(), AdmissionError> {
+        let (ReadRequest { io }, token) = decode_request(frame)?;
+        self.begin_read(requests, cx, id, frame, (&io, token), RequestKind::Read)
     }
 
     fn on_allocation(
@@ -173,9 +176,9 @@ impl ClientIo {
         cx: &mut RequestContext<'_>,
         id: ConnectionId,
         frame: &Frame,
-    ) -> Result<(), Refused> {
-        let (AllocationRequest { io }, token) = unsealed(frame)?;
-        self.begin_read(requests, cx, id, frame, (&io, token), Asks::Allocation)
+    ) -> Result<(), AdmissionError> {
+        let (AllocationRequest { io }, token) = decode_request(frame)?;
+        self.begin_read(requests, cx, id, frame, (&io, token), RequestKind::Allocation)
     }
 
     fn on_changes(
@@ -184,9 +187,9 @@ impl ClientIo {
         cx: &mut RequestContext<'_>,
         id: ConnectionId,
         frame: &Frame,
-    ) -> Result<(), Refused> {
-        let (ChangesRequest { io, since }, token) = unsealed(frame)?;
-        self.begin_read(requests, cx, id, frame, (&io, token), Asks::Changes(since))
+    ) -> Result<(), AdmissionError> {
+        let (ChangesRequest { io, since }, token) = decode_request(frame)?;
+        self.begin_read(requests, cx, id, frame, (&io, token), RequestKind::Changes(since))
     }
 
     fn begin_read(
@@ -196,15 +199,15 @@ impl ClientIo {
         id: ConnectionId,
         frame: &Frame,
         (io, token): (&IoHeader, Option<Vec<u8>>),
-        asks: Asks,
-    ) -> Result<(), Refused> {
-        let brings = token.as_deref().map(|token| (token, OperationId(0)));
-        let admitted = self.admit(cx.env, id, io, Intent::Read, brings, frame)?;
-        if let Asks::Changes(since) = asks {
+        kind: RequestKind,
+    ) -> Result<(), AdmissionError> {
+        let attached_token = token.as_deref().map(|token| (token, OperationId(0)));
+        let admitted = self.admit(cx.env, id, io, IoIntent::Read, attached_token, frame)?;
+        if let RequestKind::Changes(since) = kind {
             check_comparable(cx.env, cx.heads, io, since)?;
         }
-        let request = register_request(requests, id, admitted, io, asks, frame).0;
-        requests.submit(cx, request, Admitted { io: *io, write: None });
+        let request = register_request(requests, id, admitted, io, kind, frame).0;
+        requests.submit(cx, request, AdmittedRequest { io: *io, write: None });
         Ok(())
     }
 
@@ -214,11 +217,11 @@ impl ClientIo {
         cx: &mut RequestContext<'_>,
         id: ConnectionId,
         frame: Frame,
-    ) -> Result<(), Refused> {
-        let (write, token): (WriteRequest, _) = unsealed(&frame)?;
+    ) -> Result<(), AdmissionError> {
+        let (write, token): (WriteRequest, _) = decode_request(&frame)?;
         let io = write.io;
-        let brings = token.as_deref().map(|token| (token, write.operation));
-        let (sdc, authority) = self.admit(cx.env, id, &io, Intent::Write, brings, &frame)?;
+        let attached_token = token.as_deref().map(|token| (token, write.operation));
+        let (sdc, authorization) = self.admit(cx.env, id, &io, IoIntent::Write, attached_token, &frame)?;
         let whole_blocks = io.offset.is_multiple_of(BLOCK_SIZE) && io.length.is_multiple_of(BLOCK_SIZE);
         let kind = match write.kind {
             WriteKind::Data => {
@@ -256,7 +259,7 @@ impl ClientIo {
             }
         };
         let needs_space = matches!(kind, replication::WriteKind::Data(_));
-        let (request, trace) = register_request(requests, id, (sdc, authority), &io, Asks::Write, &frame);
+        let (request, trace) = register_request(requests, id, (sdc, authorization), &io, RequestKind::Write, &frame);
         // The target layer and the space reservation are decided after the write has passed the snapshot gate.
         let write = ClientWrite {
             request,
@@ -274,7 +277,7 @@ impl ClientIo {
             fua: write.fua,
             trace,
         };
-        requests.submit(cx, request, Admitted { io, write: Some(write) });
+        requests.submit(cx, request, AdmittedRequest { io, write: Some(write) });
         Ok(())
     }
 
@@ -286,14 +289,14 @@ impl ClientIo {
         cx: &mut RequestContext<'_>,
         id: ConnectionId,
         frame: &Frame,
-    ) -> Result<(), Refused> {
-        let request: FlushRequest = token::unsealed(&frame.body).map_err(malformed)?;
+    ) -> Result<(), AdmissionError> {
+        let request: FlushRequest = token::decode_unverified(&frame.body).map_err(malformed)?;
         let io = &request.io;
-        let admitted = self.admit(cx.env, id, io, Intent::Flush, None, frame)?;
+        let admitted = self.admit(cx.env, id, io, IoIntent::Flush, None, frame)?;
         if cx.env.map.pools.get(&io.pg.pool).is_none_or(|pool| pool.writeback) {
-            let pended = register_request(requests, id, admitted, io, Asks::Flush, frame).0;
-            let flush = ClientFlush { request: pended, epoch: io.epoch, volatility: request.volatility };
-            requests.dispatch(cx, io.pg, pended, Event::Flush(flush));
+            let pending_id = register_request(requests, id, admitted, io, RequestKind::Flush, frame).0;
+            let flush = ClientFlush { request: pending_id, epoch: io.epoch, volatility: request.volatility };
+            requests.dispatch(cx, io.pg, pending_id, Event::Flush(flush));
             return Ok(());
         }
         let reply = FlushReply { volatility: request.volatility };
@@ -307,13 +310,13 @@ impl ClientIo {
         cx: &mut RequestContext<'_>,
         id: ConnectionId,
         frame: &Frame,
-    ) -> Result<(), Refused> {
-        let ZerosRequest { io, chunks } = token::unsealed(&frame.body).map_err(malformed)?;
-        let (_, authority) = self.admit(cx.env, id, &io, Intent::Write, None, frame)?;
-        let reply = find_zeros(cx.env, cx.store, cx.pgs, cx.heads, &io, chunks, &authority)?;
+    ) -> Result<(), AdmissionError> {
+        let ZerosRequest { io, chunks } = token::decode_unverified(&frame.body).map_err(malformed)?;
+        let (_, authorization) = self.admit(cx.env, id, &io, IoIntent::Write, None, frame)?;
+        let reply = find_zeros(cx.env, cx.store, cx.pgs, cx.heads, &io, chunks, &authorization)?;
         cx.env.counters.reads.fetch_add(1, Relaxed);
         cx.env.counters.completed.fetch_add(1, Relaxed);
-        requests.accounts().record_use(cx.env, authority.token().id, false, 0);
+        requests.token_usage().record_use(cx.env, authorization.token().id, false, 0);
         cx.connections.push(id, FrameKind::ZerosReply, frame.header.request_id, &reply, Bytes::new());
         Ok(())
     }
@@ -323,18 +326,18 @@ impl ClientIo {
         env: &Env,
         id: ConnectionId,
         io: &IoHeader,
-        intent: Intent,
-        brings: Option<(&[u8], OperationId)>,
+        intent: IoIntent,
+        attached_token: Option<(&[u8], OperationId)>,
         frame: &Frame,
-    ) -> Result<(SdcId, Authority), Refused> {
-        let now = Surroundings { map: &env.map, heard: Heard::of(&env.log_time, MonotonicTime::now()) };
-        let admitted = self.sessions.admit(id, io, intent, brings, |key| frame.opens(key), now);
+    ) -> Result<(SdcId, Authorization), AdmissionError> {
+        let now = AuthContext { map: &env.map, leader_time: LeaderTime::latest(&env.log_time, MonotonicTime::now()) };
+        let admitted = self.sessions.admit(id, io, intent, attached_token, |key| frame.has_valid_mac(key), now);
         admitted.inspect_err(|refused| request_keys(env, refused))
     }
 }
 
 /// Checks that `since` is a frozen snapshot in the volume's tree; a volume can be compared only with those.
-fn check_comparable(env: &Env, heads: &Heads, io: &IoHeader, since: VolumeId) -> Result<(), Refused> {
+fn check_comparable(env: &Env, heads: &HeadLayers, io: &IoHeader, since: VolumeId) -> Result<(), AdmissionError> {
     let fits =
         |map: &ClusterMap| map.volumes.get(&since).map(|base| base.layers.frozen && base.vtree == io.chunk.vtree);
     if fits(&env.map) == Some(false) || env.map.is_deleted(since) {
@@ -347,8 +350,8 @@ fn check_comparable(env: &Env, heads: &Heads, io: &IoHeader, since: VolumeId) ->
 }
 
 /// Asks the daemon to fetch the signing keys if a token names a key that is newer than those known here (S21).
-fn request_keys(env: &Env, refused: &Refused) {
-    if refused.flaw == Some(Flaw::UnknownKey) {
+fn request_keys(env: &Env, refused: &AdmissionError) {
+    if refused.fault == Some(TokenFault::UnknownKey) {
         // If the queue is full, other requests have already reported this.
         drop(env.reports.try_send(Report::UnknownKey));
     }
@@ -358,27 +361,27 @@ fn request_keys(env: &Env, refused: &Refused) {
 fn register_request(
     requests: &mut Requests,
     connection: ConnectionId,
-    (sdc, authority): (SdcId, Authority),
+    (sdc, authorization): (SdcId, Authorization),
     io: &IoHeader,
-    asks: Asks,
+    kind: RequestKind,
     frame: &Frame,
 ) -> (RequestId, Option<TraceBytes>) {
-    let span = RequestSpan::of(frame);
-    let request = requests.add(Pending {
+    let span = RequestSpan::from_frame(frame);
+    let request = requests.add(PendingRequest {
         connection,
-        frame_request: frame.header.request_id,
+        frame_request_id: frame.header.request_id,
         sdc,
         volume: io.volume,
         pg: io.pg,
         extent: extent(io),
-        asks,
-        since: MonotonicTime::now(),
-        creates: None,
-        called_back: false,
-        authority: Some(authority),
+        kind,
+        admitted_at: MonotonicTime::now(),
+        reserved_chunk: None,
+        recalled: false,
+        authorization: Some(authorization),
         span,
     });
-    (request, span.passed_on())
+    (request, span.context_to_forward())
 }
 
 const fn extent(io: &IoHeader) -> Extent {
@@ -386,21 +389,21 @@ const fn extent(io: &IoHeader) -> Extent {
 }
 
 /// Decodes a request and, in per-io mode, the token that accompanies it.
-fn unsealed<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), Refused> {
-    let brings_token = matches!(
+fn decode_request<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), AdmissionError> {
+    let has_token = matches!(
         frame.header.kind,
         FrameKind::ReadWithToken
             | FrameKind::WriteWithToken
             | FrameKind::AllocationWithToken
             | FrameKind::ChangesWithToken
     );
-    if !brings_token {
-        return Ok((token::unsealed(&frame.body).map_err(malformed)?, None));
+    if !has_token {
+        return Ok((token::decode_unverified(&frame.body).map_err(malformed)?, None));
     }
-    let WithToken { token, request } = token::unsealed(&frame.body).map_err(malformed)?;
+    let WithToken { token, request } = token::decode_unverified(&frame.body).map_err(malformed)?;
     Ok((request, Some(token)))
 }
 
-fn malformed(error: impl std::fmt::Display) -> Refused {
+fn malformed(error: impl std::fmt::Display) -> AdmissionError {
     (RefusalCode::BadRequest, error.to_string()).into()
 }

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::BytesMut;
-use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data::Leaving};
+use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data::DetachedStream};
 use pflex_proto::{
     data::Hello,
     ids::{DeviceId, Epoch, LogTime, Member, PgId},
@@ -19,7 +19,7 @@ use crate::replication::Proposal;
 /// A connection whose `Hello` named this device and has not been answered yet.
 #[derive(Debug)]
 pub(crate) struct Accepted {
-    pub(crate) stream: Leaving,
+    pub(crate) stream: DetachedStream,
     pub(crate) hello: Hello,
     pub(crate) request_id: u64,
     /// Bytes that were read past the `Hello` frame.
@@ -34,13 +34,13 @@ pub(crate) enum Command {
     /// The cluster map changed.
     Map(Arc<ClusterMap>),
     /// The log time as reported by an MDM leader (S20).
-    Stamp { term: u64, log_time: LogTime, at: MonotonicTime },
+    LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
     /// The secrets to verify tokens with.
     Secrets(Vec<Secret>),
     /// The scrub pass that this device should run; `None` if no pass is running.
     Scrub(Option<ScrubOrder>),
     /// The MDM leader's order to close or open the gate of a snapshot barrier, and the channel for the answers.
-    Cut(CutOrder, mpsc::Sender<LayersReport>),
+    Barrier(CutOrder, mpsc::Sender<LayersReport>),
     /// The MDM leader's query for where a volume has data, and the channel for the answer.
     FindData(DataQuery, mpsc::Sender<LayersReport>),
     /// The tree revision that each device has in force, by device id (L11).
@@ -64,11 +64,11 @@ pub(crate) enum Report {
     /// A configuration change for the MDM to decide.
     Propose { device: DeviceId, proposal: Proposal },
     /// A replica that this device resyncs, or has resynced, disconnected: drop the join proposals still queued for it.
-    JoinerGone { device: DeviceId, joiner: Member },
+    JoinerDisconnected { device: DeviceId, joiner: Member },
     /// A token named a key that this process does not have (S21).
     UnknownKey,
     /// Uses of tokens since the last report.
-    Uses(Vec<TokenUse>),
+    TokenUses(Vec<TokenUse>),
     /// Tokens refused since the last report, by source; at most one for each.
     BadTokens(Vec<BadTokens>),
 }

@@ -51,7 +51,7 @@ struct Shared {
     queue: RefCell<FrameQueue>,
     /// Bytes that the sender task has taken from the queue but not yet written to the socket.
     sending: RefCell<usize>,
-    more: Notify,
+    frames_queued: Notify,
     drained: Notify,
     closed: CancellationToken,
 }
@@ -69,7 +69,7 @@ impl Outgoing {
 
     /// Wakes the sender.
     pub(super) fn flush(&self) {
-        self.shared.more.notify_one();
+        self.shared.frames_queued.notify_one();
     }
 
     /// Returns the number of queued bytes not yet written to the socket.
@@ -101,7 +101,7 @@ pub(super) fn start(
                 let mut queue = std::mem::take(&mut *shared.queue.borrow_mut());
                 if queue.is_empty() {
                     shared.drained.notify_waiters();
-                    shared.more.notified().await;
+                    shared.frames_queued.notified().await;
                     continue;
                 }
                 while !queue.is_empty() {

@@ -20,14 +20,14 @@ use super::{
 use crate::admission::ConnectionId;
 
 /// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
-const CLIENT_INBOX: usize = 256;
+const CLIENT_INBOX_CAPACITY: usize = 256;
 /// Capacity of the queue of frames from other replicas. The queue is separate and has priority, so that a client flood
 /// never delays replication (S24).
-const PEER_INBOX: usize = 1024;
+const PEER_INBOX_CAPACITY: usize = 1024;
 
 /// The kind and identity of a connection's remote end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Party {
+pub(super) enum RemoteEnd {
     Sdc {
         sdc: SdcId,
         process: ProcessId,
@@ -43,7 +43,7 @@ pub(super) enum Party {
 /// An open connection.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) party: Party,
+    pub(super) remote: RemoteEnd,
     /// The remote address; `None` if the connection was already closed when it was queried.
     pub(super) address: Option<std::net::IpAddr>,
     pub(super) outgoing: Outgoing,
@@ -54,7 +54,7 @@ pub(super) struct Connection {
     /// The layer trees last sent and received on this connection.
     pub(super) trees: LastTrees,
     /// Dropped with the connection; tells the dialing task, if there is one, to dial again.
-    _gone: Option<DropGuard>,
+    _redial_guard: Option<DropGuard>,
 }
 
 /// The table of open connections.
@@ -79,8 +79,8 @@ pub(super) struct Inboxes {
 
 impl Connections {
     pub(super) fn new() -> (Self, Inboxes) {
-        let (client_inbox, clients) = mpsc::channel(CLIENT_INBOX);
-        let (peer_inbox, peers) = mpsc::channel(PEER_INBOX);
+        let (client_inbox, clients) = mpsc::channel(CLIENT_INBOX_CAPACITY);
+        let (peer_inbox, peers) = mpsc::channel(PEER_INBOX_CAPACITY);
         let connections = Self {
             open: HashMap::new(),
             next: ConnectionId(1),
@@ -96,22 +96,30 @@ impl Connections {
     /// Starts the tasks of a connection that uses protocol `version`.
     pub(super) fn open(
         &mut self,
-        (party, version): (Party, u16),
+        (remote, version): (RemoteEnd, u16),
         stream: DataStream,
         leftover: BytesMut,
-        gone: Option<DropGuard>,
+        redial_guard: Option<DropGuard>,
     ) -> ConnectionId {
         let id = self.next;
         self.next = ConnectionId(id.0 + 1);
-        let inbox = match party {
-            Party::Sdc { .. } | Party::MoveSource => self.client_inbox.clone(),
-            Party::Replication(_) | Party::Lease(_) | Party::MoveTarget(_) => self.peer_inbox.clone(),
+        let inbox = match remote {
+            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => self.client_inbox.clone(),
+            RemoteEnd::Replication(_) | RemoteEnd::Lease(_) | RemoteEnd::MoveTarget(_) => self.peer_inbox.clone(),
         };
-        let address = data::peer_of(&stream);
+        let address = data::peer_ip(&stream);
         let outgoing = connection::start(id, stream, leftover, inbox);
         self.open.insert(
             id,
-            Connection { party, address, outgoing, dirty: false, version, trees: LastTrees::default(), _gone: gone },
+            Connection {
+                remote,
+                address,
+                outgoing,
+                dirty: false,
+                version,
+                trees: LastTrees::default(),
+                _redial_guard: redial_guard,
+            },
         );
         id
     }
@@ -125,10 +133,10 @@ impl Connections {
     }
 
     /// Ends the tasks of a connection, if it is open.
-    pub(super) fn close(&mut self, id: ConnectionId) -> Option<Party> {
+    pub(super) fn close(&mut self, id: ConnectionId) -> Option<RemoteEnd> {
         let connection = self.open.remove(&id)?;
         connection.outgoing.close();
-        Some(connection.party)
+        Some(connection.remote)
     }
 
     /// Closes every connection, for device shutdown.

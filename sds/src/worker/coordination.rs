@@ -15,17 +15,17 @@ use pflex_proto::{
 use tokio::sync::mpsc;
 
 use super::{
-    heads::Attempt,
+    heads::BarrierAttempt,
     memory::ConfigUpdate,
     moves::MoveContext,
-    placement::{Placement, may_apply_early, peer_addresses},
-    sorting::{Due, SplitPlan, SplitStep, compare_pg_counts},
+    placement::{ConfigStager, may_apply_early, peer_addresses},
+    sorting::{PgCountComparison, SplitPlan, SplitStep, compare_pg_counts},
     worker::Worker,
 };
 use crate::{
     payload::Payload,
     replication::Event,
-    store::{MetaError, Sorting},
+    store::{MetaError, PoolPgCount},
 };
 
 impl Worker {
@@ -33,7 +33,7 @@ impl Worker {
         let before = std::mem::replace(&mut self.env.map, map);
         let (_, requests, mut cx) = self.client_io();
         requests.revoke(&mut cx, &before);
-        self.orphans.on_map(&self.env, &before);
+        self.deleted_volumes.on_map(&self.env, &before);
         self.scrub.publish(&self.env, &self.store);
         let waiting = self.split.cancel(&mut self.store);
         // S19: replicas that the restored backup lists as in sync may have left their PG since. Until the recovery
@@ -42,13 +42,13 @@ impl Worker {
             return;
         }
         let due = compare_pg_counts(&self.env, &self.store);
-        let was_ahead = self.env.counters.ahead_of_map.swap(due == Due::OldMap, Ordering::Relaxed);
+        let was_ahead = self.env.counters.ahead_of_map.swap(due == PgCountComparison::OldMap, Ordering::Relaxed);
         match due {
-            Due::Nothing => self.apply_configurations(),
-            Due::Sort(into) => self.split.schedule(&mut self.store, into, waiting),
-            Due::OldMap if was_ahead => {}
-            Due::OldMap => {
-                let why = self.env.counters.trouble();
+            PgCountComparison::Equal => self.apply_configurations(),
+            PgCountComparison::Split(into) => self.split.schedule(&mut self.store, into, waiting),
+            PgCountComparison::OldMap if was_ahead => {}
+            PgCountComparison::OldMap => {
+                let why = self.env.counters.warning();
                 tracing::error!(device = %self.env.own.device, why, "ignoring the PG configurations of the cluster map");
             }
         }
@@ -57,9 +57,9 @@ impl Worker {
     /// Applies a configuration that this device proposed, if it need not wait for the map.
     pub(super) fn on_reconfigured(&mut self, proposed_in: Epoch, config: PgConfig) {
         if may_apply_early(&self.env, &self.pgs, proposed_in, &config)
-            && compare_pg_counts(&self.env, &self.store) == Due::Nothing
+            && compare_pg_counts(&self.env, &self.store) == PgCountComparison::Equal
         {
-            self.placement().stage(config.pg, &Arc::new(config));
+            self.config_stager().stage(config.pg, &Arc::new(config));
             self.persist_configurations(None);
         }
     }
@@ -67,25 +67,25 @@ impl Worker {
     /// Applies the map's configurations of the local PGs, and dials their peers.
     fn apply_configurations(&mut self) {
         let peers = peer_addresses(&self.env);
-        self.placement().stage_all();
+        self.config_stager().stage_all();
         // All PGs of a device belong to one pool.
         if let Some(pool) = self.pgs.ids().next().and_then(|pg| self.env.map.pools.get(&pg.pool)) {
             self.resync.set_policy(pool.rebuild);
         }
-        self.deaths.end_leases_of_dead_peers(&self.env, &mut self.pgs);
+        self.dead_peers.end_leases_of_dead_peers(&self.env, &mut self.pgs);
         self.persist_configurations(Some(Arc::clone(&self.env.map)));
         self.links.dial(&peers);
     }
 
     /// Persists the staged configurations of a map or a proposal reply, then applies them.
     fn persist_configurations(&mut self, map: Option<Arc<ClusterMap>>) {
-        if let Some(update) = self.memory.persist(&self.env, &mut self.store, map) {
+        if let Some(update) = self.configs.persist(&self.env, &mut self.store, map) {
             self.apply_update(update);
         }
     }
 
     pub(super) fn on_configs_persisted(&mut self, result: Result<(), MetaError>) {
-        if let Some(update) = self.memory.on_persisted(&mut self.store, result) {
+        if let Some(update) = self.configs.on_persisted(&mut self.store, result) {
             self.apply_update(update);
         }
     }
@@ -103,7 +103,7 @@ impl Worker {
         let has_other_trees = !map.trees.is_same(&self.heads.map().trees);
         let pool = |map: &ClusterMap| map.devices.get(&self.env.own.device).and_then(|device| device.pool);
         let has_other_pool = pool(map) != pool(self.heads.map());
-        let raised = self.heads.follow(Arc::clone(map));
+        let raised = self.heads.apply_map(Arc::clone(map));
         self.recall_writes(&raised);
         self.barriers.retain_running(&self.heads);
         if has_other_trees {
@@ -114,10 +114,10 @@ impl Worker {
         }
         // After this device joins a pool, the pool's other devices also wait for it to report its tree revision.
         if has_other_trees || (has_other_pool && !map.trees.is_empty()) {
-            self.merging.trees_changed();
+            self.merger.trees_changed();
         }
         self.pgs.extend(configurations);
-        self.decide();
+        self.run_cores();
         let ended = self.moves.follow_map(&self.env, &self.heads);
         // A late block of a finished move could land under a layer that has been merged.
         self.recall_writes(&ended);
@@ -127,11 +127,11 @@ impl Worker {
     }
 
     pub(super) fn on_barrier_order(&mut self, order: &CutOrder, leader: mpsc::Sender<LayersReport>) {
-        let attempt = Attempt { cut: order.cut_id, number: order.attempt };
+        let attempt = BarrierAttempt { barrier: order.cut_id, number: order.attempt };
         let mut unbroken = false;
         match order.step() {
             CutStep::Close => self.close_gate(attempt),
-            CutStep::Open => unbroken = self.heads.open(attempt),
+            CutStep::Open => unbroken = self.heads.open_gate(attempt),
             CutStep::Unspecified | CutStep::Prepare | CutStep::Settle => return,
         }
         if self.barriers.acknowledge(&self.env, order, unbroken, leader) {
@@ -139,8 +139,8 @@ impl Worker {
         }
     }
 
-    fn close_gate(&mut self, attempt: Attempt) {
-        let raised = self.heads.close(attempt, self.env.time());
+    fn close_gate(&mut self, attempt: BarrierAttempt) {
+        let raised = self.heads.close_gate(attempt, self.env.time());
         if raised.is_empty() {
             return;
         }
@@ -168,7 +168,7 @@ impl Worker {
             let (_, requests, mut cx) = self.client_io();
             if requests.resubmit(&mut cx, request, admitted) {
                 // Whether the next write needs a reservation depends on what this one allocated.
-                self.decide();
+                self.run_cores();
             }
         }
     }
@@ -176,7 +176,7 @@ impl Worker {
     /// Recalls the unordered writes of these volumes (L6), and has the cores discard them before returning.
     fn recall_writes(&mut self, volumes: &BTreeSet<VolumeId>) {
         if self.requests.recall_writes(&mut self.pgs, volumes) {
-            self.decide();
+            self.run_cores();
         }
     }
 
@@ -186,7 +186,7 @@ impl Worker {
         if !moves.advance(&mut MoveContext { env, store, heads, pgs, links, connections, requests }, split) {
             return;
         }
-        self.decide();
+        self.run_cores();
         if self.moves.throttles_writes() {
             self.release_gate();
         }
@@ -195,13 +195,15 @@ impl Worker {
 
     /// Deletes one batch of chunks of a deleted volume, or else of a stale replica. Runs every tick.
     pub(super) fn collect_garbage(&mut self) {
-        if !self.split.allows_background_work(&self.store) || self.orphans.purge_batch(&self.env, &mut self.store) {
+        if !self.split.allows_background_work(&self.store)
+            || self.deleted_volumes.purge_batch(&self.env, &mut self.store)
+        {
             return;
         }
-        let Some(pg) = self.departed.purge_batch(&self.env, &mut self.store, &mut self.pgs) else { return };
+        let Some(pg) = self.stale_replicas.purge_batch(&self.env, &mut self.store, &mut self.pgs) else { return };
         // Apply the configuration that was withheld during the deletion.
         if let Some(config) = self.env.map.pgs.get(&pg).cloned() {
-            self.placement().stage(pg, &config);
+            self.config_stager().stage(pg, &config);
             self.persist_configurations(None);
         }
     }
@@ -211,49 +213,49 @@ impl Worker {
         let Some(step) = self.split.next_step(&self.store) else { return };
         if step == SplitStep::PausePgs {
             self.pause_pgs();
-            self.settle();
+            self.finish_iteration();
         }
         if let Some(into) = self.split.take_if_at_rest(&self.store) {
             self.execute_split(into).await;
-            self.settle();
+            self.finish_iteration();
         }
     }
 
     /// Ends the roles of all PGs, because nothing may be in flight during the split. Also discards pre-split
     /// configurations that are still being persisted: a child PG must not act in its parent's.
     fn pause_pgs(&mut self) {
-        self.memory.withdraw();
+        self.configs.discard_uncommitted();
         let mut effects = Vec::new();
         for pg in self.pgs.ids().copied().collect::<Vec<_>>() {
-            self.moves.lead_lost(pg);
+            self.moves.on_primary_lost(pg);
             let Some(demand) = self.pgs.pause(pg, self.env.time(), &mut effects) else { continue };
             for effect in effects.drain(..) {
                 self.execute(pg, effect);
             }
-            self.resync.note(pg, demand);
+            self.resync.set_demand(pg, demand);
         }
     }
 
     /// Splits the store, then continues with the map that brought the larger PG count.
-    async fn execute_split(&mut self, into: Sorting) {
-        let plan = SplitPlan::new(&self.env, &self.store, &self.memory, into);
+    async fn execute_split(&mut self, into: PoolPgCount) {
+        let plan = SplitPlan::new(&self.env, &self.store, &self.configs, into);
         match plan.split_store(&mut self.store).await {
             Ok(durable) => self.on_durable(Ok(durable)),
             // The PGs stay paused, and the device is out of service.
             Err(poison) => return self.on_durable(Err(poison)),
         }
-        self.decide();
-        let Self { env, links, pgs, memory, departed, moves, store, scrub, .. } = self;
-        plan.split_pgs(store, scrub, Placement { env, links, pgs, memory, departed, moves });
+        self.run_cores();
+        let Self { env, links, pgs, configs, stale_replicas, moves, store, scrub, .. } = self;
+        plan.split_pgs(store, scrub, ConfigStager { env, links, pgs, configs, stale_replicas, moves });
         match compare_pg_counts(&self.env, &self.store) {
-            Due::Nothing => self.apply_configurations(),
-            Due::Sort(next) => self.split.schedule_paused(&mut self.store, next),
-            Due::OldMap => {}
+            PgCountComparison::Equal => self.apply_configurations(),
+            PgCountComparison::Split(next) => self.split.schedule_paused(&mut self.store, next),
+            PgCountComparison::OldMap => {}
         }
     }
 
-    fn placement(&mut self) -> Placement<'_> {
-        let Self { env, links, pgs, memory, departed, moves, .. } = self;
-        Placement { env, links, pgs, memory, departed, moves }
+    fn config_stager(&mut self) -> ConfigStager<'_> {
+        let Self { env, links, pgs, configs, stale_replicas, moves, .. } = self;
+        ConfigStager { env, links, pgs, configs, stale_replicas, moves }
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    connections::{Connections, Party},
+    connections::{Connections, RemoteEnd},
     env::Env,
     links::Links,
     pg_table::PgTable,
@@ -29,35 +29,35 @@ use crate::{
 
 /// Interval between probes of a peer that closed its connections. A process that exits cleanly closes its listener
 /// last.
-const TRY_EVERY: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// Capacity of the queue that tells the event loop which peers refused a probe.
 const MAX_REFUSED: usize = 64;
 
 /// Peers that closed their connections.
 #[derive(Debug)]
-pub(super) struct Deaths {
-    found: mpsc::Sender<Member>,
+pub(super) struct DeadPeerDetector {
+    refusals: mpsc::Sender<Member>,
     /// Peers being probed; dropping the guard cancels the probe.
-    tried: HashMap<DeviceId, (Member, DropGuard)>,
+    probes: HashMap<DeviceId, (Member, DropGuard)>,
     /// Peers that refuse new connections.
     refused: HashMap<DeviceId, Member>,
 }
 
-impl Deaths {
+impl DeadPeerDetector {
     pub(super) fn new() -> (Self, mpsc::Receiver<Member>) {
-        let (found, receiver) = mpsc::channel(MAX_REFUSED);
-        (Self { found, tried: HashMap::new(), refused: HashMap::new() }, receiver)
+        let (refusals, receiver) = mpsc::channel(MAX_REFUSED);
+        (Self { refusals, probes: HashMap::new(), refused: HashMap::new() }, receiver)
     }
 
     /// Clears any suspicion of a device because it has connected again.
-    pub(super) fn is_here(&mut self, member: Member) {
-        self.tried.remove(&member.device);
+    pub(super) fn clear_suspicion(&mut self, member: Member) {
+        self.probes.remove(&member.device);
         self.refused.remove(&member.device);
     }
 
-    fn try_whether_it_refuses(&mut self, member: Member, at: Endpoint) {
+    fn start_probe(&mut self, member: Member, at: Endpoint) {
         let stop = CancellationToken::new();
-        let found = self.found.clone();
+        let found = self.refusals.clone();
         let trying = stop.clone().run_until_cancelled_owned(async move {
             // After this timeout the peer's leases have expired anyway.
             if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at)).await {
@@ -65,7 +65,7 @@ impl Deaths {
                 let _ = found.send(member).await;
             }
         });
-        self.tried.insert(member.device, (member, stop.drop_guard()));
+        self.probes.insert(member.device, (member, stop.drop_guard()));
         tokio::task::spawn_local(trying);
     }
 }
@@ -73,34 +73,34 @@ impl Deaths {
 async fn until_refused(at: &Endpoint) {
     loop {
         match connect_data(at).await {
-            Err(error) if error.refused() => return,
-            Ok(_) | Err(_) => tokio::time::sleep(TRY_EVERY).await,
+            Err(error) if error.is_refused() => return,
+            Ok(_) | Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
         }
     }
 }
 
 /// Returns whether a connection ended because the remote end closed it, rather than by a protocol error or a timeout.
-pub(super) fn closed_by_peer(error: &FramesError) -> bool {
+pub(super) fn is_closed_by_peer(error: &FramesError) -> bool {
     let FramesError::Io(error) = error else { return matches!(error, FramesError::Truncated) };
     // A TLS connection that ends without `close_notify`, as a dead process's does, yields `UnexpectedEof`.
     matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof)
 }
 
-impl Deaths {
+impl DeadPeerDetector {
     /// Starts probing a peer device that closed connection `id`, because the peer may have died.
     pub(super) fn suspect(&mut self, env: &Env, connections: &Connections, id: ConnectionId) {
-        let party = connections.get(id).map(|connection| connection.party);
-        let Some(Party::Replication(member) | Party::Lease(member)) = party else { return };
-        if self.tried.get(&member.device).is_some_and(|(tried, _)| *tried == member) {
+        let remote = connections.get(id).map(|connection| connection.remote);
+        let Some(RemoteEnd::Replication(member) | RemoteEnd::Lease(member)) = remote else { return };
+        if self.probes.get(&member.device).is_some_and(|(tried, _)| *tried == member) {
             return;
         }
         let Some(at) = env.map.sds.get(&member.sds).and_then(|sds| sds.data.clone()) else { return };
-        self.try_whether_it_refuses(member, at);
+        self.start_probe(member, at);
     }
 
     pub(super) fn on_refused(&mut self, env: &Env, links: &Links, pgs: &mut PgTable, member: Member) {
-        let tried = self.tried.remove(&member.device);
-        if tried.is_some_and(|(tried, _)| tried == member) && !links.reach(member) {
+        let tried = self.probes.remove(&member.device);
+        if tried.is_some_and(|(tried, _)| tried == member) && !links.is_connected(member) {
             self.refused.insert(member.device, member);
             self.end_leases_of_dead_peers(env, pgs);
         }
@@ -112,12 +112,12 @@ impl Deaths {
         let map = &env.map;
         for (id, device) in map.devices.iter() {
             // Earlier incarnations have ended: the device's lock lets only one process at a time open it.
-            news |= pgs.leases_mut().ended(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
+            news |= pgs.leases_mut().mark_dead(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
             let refused = self.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
             if proven && refused {
                 tracing::info!(device = %env.own.device, peer = %id, "peer process has terminated; its leases end immediately");
-                news |= pgs.leases_mut().ended(*id, device.incarnation);
+                news |= pgs.leases_mut().mark_dead(*id, device.incarnation);
             }
         }
         if news {

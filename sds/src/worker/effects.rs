@@ -23,7 +23,7 @@ impl Worker {
     pub(super) fn execute(&mut self, pg: PgId, effect: Effect<Payload>) {
         match effect {
             Effect::Apply { ticket, write, view, watermark } => {
-                self.resync.application();
+                self.resync.record_client_io();
                 self.store_writer().apply(pg, ticket, write, view, watermark);
             }
             Effect::FixChunk { ticket, chunk, image, operations } => {
@@ -47,8 +47,8 @@ impl Worker {
                 self.store_writer().clear_failure(pg, ticket);
             }
             Effect::Read { request, chunk, view, extent } => {
-                self.resync.application();
-                let asks = self.requests.pending().get(request).map(|pending| pending.asks);
+                self.resync.record_client_io();
+                let asks = self.requests.pending().get(request).map(|pending| pending.kind);
                 let read = RangeRead { request, chunk, view, extent };
                 self.disk_reader().read(pg, read, asks);
             }
@@ -64,10 +64,10 @@ impl Worker {
                 let sums = checksums(&self.store, chunk, tree);
                 self.pgs.push(pg, Event::SumsRead { round, chunk, sums });
             }
-            Effect::ReadDifference { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
+            Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
                 self.disk_reader().read_layered_difference(pg, (round, chunk), tree, &theirs);
             }
-            Effect::ReadDifference { round, chunk, theirs: Sums::Plain(theirs) } => {
+            Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
                 self.disk_reader().read_difference(pg, round, chunk, theirs);
             }
             Effect::FindUnreadable { round, chunk, tree, extent } => {
@@ -78,13 +78,13 @@ impl Worker {
                     _ => self.disk_reader().find_unreadable(pg, round, chunk, extent),
                 }
             }
-            Effect::ReadBlocks { round, chunk, of, extent } => {
-                self.disk_reader().read_blocks(pg, round, chunk, of, extent);
+            Effect::ReadBlocks { round, chunk, live_layer, extent } => {
+                self.disk_reader().read_blocks(pg, round, chunk, live_layer, extent);
             }
-            Effect::Repair { ticket, chunk, of, version, extent, data } => {
-                let Self { env, merging, departed, store, pgs, scrub, .. } = self;
-                let mut writer = StoreWriter { env, merging, departed, store, pgs };
-                writer.repair(scrub, pg, ticket, (chunk, of, version), extent, data);
+            Effect::Repair { ticket, chunk, live_layer, version, extent, data } => {
+                let Self { env, merger, stale_replicas, store, pgs, scrub, .. } = self;
+                let mut writer = StoreWriter { env, merger, stale_replicas, store, pgs };
+                writer.repair(scrub, pg, ticket, (chunk, live_layer, version), extent, data);
             }
             Effect::Verify { round, chunk, tree: None } => self.disk_reader().verify(pg, round, chunk),
             Effect::Verify { round, chunk, tree: Some(tree) } => {
@@ -92,7 +92,7 @@ impl Worker {
             }
             Effect::Scrubbed { chunk, outcome } => self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome),
             Effect::Unreadable { chunk, extent } => {
-                self.scrub.cannot_read(pg, chunk);
+                self.scrub.mark_unreadable(pg, chunk);
                 tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: data is unreadable here and on every other in-sync replica");
                 self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
             }
@@ -103,10 +103,10 @@ impl Worker {
             }
             Effect::Unreserve { chunk } => self.store.release_reservation(pg, chunk),
             Effect::ReleaseReservations => self.store.release_reservations(pg),
-            Effect::ReserveBlocks { ask, blocks, spare } => {
+            Effect::ReserveBlocks { reservation, blocks, spare } => {
                 let keep = self.units_to_keep_free(pg, spare);
                 let granted = self.store.reserve_blocks(pg, blocks as usize, keep);
-                self.pgs.push(pg, Event::BlocksReserved { ask, granted });
+                self.pgs.push(pg, Event::BlocksReserved { reservation, granted });
             }
             Effect::ReleaseBlocks { blocks } => self.store.release_blocks(pg, blocks.map(|blocks| blocks as usize)),
             Effect::Send(message) => {
@@ -131,21 +131,21 @@ impl Worker {
             Effect::FetchConfig { pg, at_least } => {
                 tracing::debug!(%pg, epoch = %at_least, "waiting for a configuration")
             }
-            Effect::RenewLeases => self.renewal.want(),
+            Effect::RenewLeases => self.renewal.schedule(),
         }
     }
 
     /// Returns how many spare units a reservation must leave free. Client writes respect the spare space; a resyncing
     /// replica may use all of it.
     fn units_to_keep_free(&self, pg: PgId, spare: bool) -> usize {
-        let role = self.pgs.get(&pg).map(|slot| slot.core.status().role);
+        let role = self.pgs.get(&pg).map(|replica| replica.core.status().role);
         let joins = matches!(role, Some(replication::RoleName::Joiner));
         if joins { 0 } else { self.resync.units_withheld_from_clients(&self.store, spare) }
     }
 
     fn store_writer(&mut self) -> StoreWriter<'_> {
-        let Self { env, merging, departed, store, pgs, .. } = self;
-        StoreWriter { env, merging, departed, store, pgs }
+        let Self { env, merger, stale_replicas, store, pgs, .. } = self;
+        StoreWriter { env, merger, stale_replicas, store, pgs }
     }
 
     pub(super) fn disk_reader(&mut self) -> DiskReader<'_> {
@@ -165,13 +165,13 @@ mod tests {
 
     use super::*;
     use crate::{
-        replication::{EffectTicket, Extent, LayerBlock, Living, Round, WriteKind},
-        worker::reads::Fetched,
+        replication::{EffectTicket, Extent, LayerBlock, LiveLayer, Round, WriteKind},
+        worker::reads::ReadCompletion,
     };
 
     /// Uses one fully written chunk whose block 5 is corrupt on disk.
     #[tokio::test]
-    async fn what_cannot_be_read_is_found_and_put_back_with_its_own_bytes_alone() {
+    async fn an_unreadable_block_is_found_and_repaired_only_with_matching_data() {
         use crate::{store::Geometry, worker::testing};
         use pflex_proto::ids::{Epoch, Sequence};
         let repair = async {
@@ -191,7 +191,7 @@ mod tests {
                 layer: Default::default(),
                 extent,
                 kind: WriteKind::Data(payload(7, 256)),
-                room: None,
+                reservation: None,
                 client: replication::ClientKey { sdc: Default::default(), volume: Default::default() },
                 operation: Default::default(),
                 low_water: Default::default(),
@@ -201,15 +201,15 @@ mod tests {
             worker.execute(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
             let durable = worker.store.durable().await;
             worker.on_durable(durable);
-            let geometry = Geometry { units: 16, ..Geometry::divide(1 << 30, 0).unwrap() };
+            let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
             (0..16).for_each(|unit| device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
             worker.execute(pg, Effect::FindUnreadable { round: Round(3), chunk, tree: None, extent });
-            let Some(Fetched::Found { found: Event::UnreadableFound { version: of, blocks, .. }, .. }) =
+            let Some(ReadCompletion::Event { found: Event::UnreadableFound { version: of, blocks, .. }, .. }) =
                 fetched.recv().await
             else {
                 panic!("the search ends")
             };
-            assert_eq!((of, blocks.as_slice()), (Some(version), &[LayerBlock::of_base(5)][..]));
+            assert_eq!((of, blocks.as_slice()), (Some(version), &[LayerBlock::in_base_layer(5)][..]));
             let counted = |worker: &Worker| {
                 let counters = &worker.env.counters;
                 (counters.repaired_blocks.load(Ordering::Relaxed), counters.unreadable_blocks.load(Ordering::Relaxed))
@@ -220,7 +220,10 @@ mod tests {
             for (ticket, (version, fill, expected)) in (2..).map(EffectTicket).zip(offers) {
                 worker.pgs.events_mut().clear();
                 let data = payload(fill, 1);
-                worker.execute(pg, Effect::Repair { ticket, chunk, of: Living::default(), version, extent, data });
+                worker.execute(
+                    pg,
+                    Effect::Repair { ticket, chunk, live_layer: LiveLayer::default(), version, extent, data },
+                );
                 assert_eq!(counted(&worker), expected, "{version} {fill}");
                 let whole = worker.store.read(chunk, BlockRange::WHOLE).await;
                 assert_eq!(whole.is_ok(), expected.0 == 1, "{version} {fill}");

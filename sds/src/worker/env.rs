@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{command::Report, handle::DeviceCounters};
 use crate::{
-    admission::{Heard, Surroundings},
+    admission::{AuthContext, LeaderTime},
     replication::Time,
 };
 
@@ -38,8 +38,8 @@ impl Env {
         Time(u64::try_from(MonotonicTime::now().since_boot().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    pub(super) fn surroundings(&self) -> Surroundings<'_> {
-        Surroundings { map: &self.map, heard: Heard::of(&self.log_time, MonotonicTime::now()) }
+    pub(super) fn auth_context(&self) -> AuthContext<'_> {
+        AuthContext { map: &self.map, leader_time: LeaderTime::latest(&self.log_time, MonotonicTime::now()) }
     }
 
     /// Returns a device's SDS and incarnation according to the map.

@@ -19,7 +19,7 @@ const MAX_BYTES: usize = 64 << 20;
 const OVERHEAD_BYTES: usize = 1 << 10;
 /// An admitted request whose head layer is not decided yet.
 #[derive(Debug)]
-pub(super) struct Admitted {
+pub(super) struct AdmittedRequest {
     pub(super) io: IoHeader,
     /// None for a read.
     pub(super) write: Option<ClientWrite<Payload>>,
@@ -27,19 +27,19 @@ pub(super) struct Admitted {
 
 /// The queue of requests held at the snapshot gate, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
-    waiting: BTreeMap<RequestId, Admitted>,
+pub(super) struct BarrierGate {
+    waiting: BTreeMap<RequestId, AdmittedRequest>,
     bytes: usize,
 }
 
-impl Admitted {
+impl AdmittedRequest {
     fn bytes(&self) -> usize {
         let has_data = self.write.as_ref().is_some_and(|write| matches!(write.kind, WriteKind::Data(_)));
         OVERHEAD_BYTES + if has_data { self.io.length as usize } else { 0 }
     }
 }
 
-impl Gate {
+impl BarrierGate {
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -49,12 +49,12 @@ impl Gate {
     }
 
     /// Removes a request from the queue. Returns whether it was queued.
-    pub(super) fn take_out(&mut self, request: RequestId) -> bool {
+    pub(super) fn remove(&mut self, request: RequestId) -> bool {
         self.waiting.remove(&request).inspect(|admitted| self.bytes -= admitted.bytes()).is_some()
     }
 
     /// Queues a request. Returns `false` if the queue is full.
-    pub(super) fn hold(&mut self, request: RequestId, admitted: Admitted) -> bool {
+    pub(super) fn hold(&mut self, request: RequestId, admitted: AdmittedRequest) -> bool {
         let fits = self.bytes + admitted.bytes() <= MAX_BYTES;
         if fits {
             self.bytes += admitted.bytes();
@@ -64,7 +64,7 @@ impl Gate {
     }
 
     /// Empties the queue.
-    pub(super) fn take_all(&mut self) -> BTreeMap<RequestId, Admitted> {
+    pub(super) fn take_all(&mut self) -> BTreeMap<RequestId, AdmittedRequest> {
         std::mem::take(self).waiting
     }
 }
@@ -84,9 +84,9 @@ mod tests {
         admission::{ConnectionId, test_authority},
         replication::Extent,
         worker::{
-            gate::Admitted,
+            gate::AdmittedRequest,
             heads::tests::io,
-            pending::{Asks, Pending},
+            pending::{PendingRequest, RequestKind},
             spans::RequestSpan,
             testing,
             worker::Worker,
@@ -95,7 +95,7 @@ mod tests {
 
     fn map(revision: u64, volumes: Vec<pb::Volume>) -> Arc<ClusterMap> {
         let mut tree = Tree::new();
-        tree.grow(LayerId(0)).unwrap();
+        tree.add_layer(LayerId(0)).unwrap();
         let trees = vec![tree.to_message(VtreeId(1), PoolId(1), Revision(1))];
         let full = pb::ClusterMap { cluster_id: vec![1; 16], revision, volumes, trees, ..Default::default() };
         Arc::new(ClusterMap::from_full(full).unwrap())
@@ -114,26 +114,26 @@ mod tests {
             worker.on_map(Arc::clone(&holding));
             worker.put_in_force(&holding, Vec::new());
             let io = io(0);
-            let request = worker.requests.add(Pending {
+            let request = worker.requests.add(PendingRequest {
                 connection: ConnectionId(1),
-                frame_request: 1,
+                frame_request_id: 1,
                 sdc: SdcId(3),
                 volume: io.volume,
                 pg: io.pg,
                 extent: Extent::block(0),
-                asks: Asks::Read,
-                since: MonotonicTime::now(),
-                creates: None,
-                authority: Some(test_authority()),
-                called_back: false,
+                kind: RequestKind::Read,
+                admitted_at: MonotonicTime::now(),
+                reserved_chunk: None,
+                authorization: Some(test_authority()),
+                recalled: false,
                 span: RequestSpan::default(),
             });
             let (_, requests, mut cx) = worker.client_io();
-            requests.submit(&mut cx, request, Admitted { io, write: None });
+            requests.submit(&mut cx, request, AdmittedRequest { io, write: None });
             assert!(worker.requests.gate().holds(request));
 
             worker.on_map(map(6, volumes_after));
-            worker.settle();
+            worker.finish_iteration();
             assert!(worker.requests.pending().get(request).is_none(), "the request is answered");
             assert_eq!(worker.env.counters.confirmed(), Revision(6));
         }

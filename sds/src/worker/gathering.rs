@@ -7,27 +7,27 @@
 use pflex_common::busy_poll::Yields;
 
 /// Maximum number of loop iterations that a batch waits, so that a flood of reads cannot delay it indefinitely.
-const MAX_TURNS: u8 = 8;
+const MAX_ITERATIONS: u8 = 8;
 
 /// The state of a journal batch's wait for further changes.
 #[derive(Default)]
-pub(super) struct Gathering {
-    turns: u8,
+pub(super) struct GroupCommit {
+    iterations: u8,
     yields: Yields,
 }
 
-impl Gathering {
+impl GroupCommit {
     /// Counts a loop iteration. Returns whether the batch has waited for too many.
-    pub(super) const fn is_overdue(&mut self, group_waits: bool) -> bool {
-        let is_overdue = group_waits && self.turns == MAX_TURNS;
-        self.turns = if group_waits && !is_overdue { self.turns + 1 } else { 0 };
+    pub(super) const fn is_overdue(&mut self, batch_waits: bool) -> bool {
+        let is_overdue = batch_waits && self.iterations == MAX_ITERATIONS;
+        self.iterations = if batch_waits && !is_overdue { self.iterations + 1 } else { 0 };
         is_overdue
     }
 
     /// Yields until the connection tasks have read the available data. The runtime polls the sockets at each yield.
     pub(super) async fn read_sockets(&mut self) {
         tokio::task::yield_now().await;
-        self.yields.give_way();
+        self.yields.yield_cpu();
         tokio::task::yield_now().await;
     }
 }
@@ -37,8 +37,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_group_waits_for_eight_turns_at_most() {
-        let mut gathering = Gathering::default();
+    fn a_batch_waits_for_at_most_eight_iterations() {
+        let mut gathering = GroupCommit::default();
         let overdue: Vec<_> = (0..30).filter(|turn| gathering.is_overdue(*turn != 12)).collect();
         assert_eq!(overdue, [8, 21]);
     }

@@ -18,9 +18,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     command::Command,
-    rates::{Look, Rates},
+    rates::{RateSample, Rates},
 };
-use crate::device::Meter;
+use crate::device::LatencyMeter;
 
 /// Capacity of a data thread's command queue. Maps and log time updates arrive a few times a second, connections in
 /// bursts when a server returns.
@@ -28,9 +28,9 @@ pub(super) const MAX_COMMANDS: usize = 1024;
 
 /// A healthy disk completes an operation within this time; a slower operation is reported to the MDM leader as waiting
 /// IO.
-const DISK_WAITS: Duration = Duration::from_secs(1);
+const DISK_SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 /// A device is taken out of service if one operation takes this long, even while others complete.
-const DISK_HANGS: Duration = Duration::from_secs(15);
+const DISK_HANG_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Counters that the data thread writes and any thread may read.
 #[derive(Debug, Default)]
@@ -46,25 +46,25 @@ pub(crate) struct DeviceCounters {
     /// Why the store failed. Never cleared once set.
     pub(crate) poison: OnceLock<String>,
     /// PGs whose only in-sync replica is here and could not apply a write (S4).
-    pub(crate) stuck_groups: AtomicU32,
+    pub(crate) stuck_pgs: AtomicU32,
     /// There is no space for another chunk.
     pub(crate) full: AtomicBool,
     /// The file system that holds the device is out of space.
-    pub(crate) starved: AtomicBool,
+    pub(crate) filesystem_full: AtomicBool,
     /// The store is split into more PGs than the newest map has, so that map's configurations are ignored (S19, S25).
     pub(crate) ahead_of_map: AtomicBool,
     /// Why a resync from this device cannot complete. Updated on change, at most once per tick.
-    join_trouble: Mutex<Option<String>>,
+    resync_error: Mutex<Option<String>>,
     /// Resyncs from this device that are blocked by lack of space, as (PG, target device). Updated once per tick.
-    no_room: Mutex<Vec<(PgId, DeviceId)>>,
+    blocked_resyncs: Mutex<Vec<(PgId, DeviceId)>>,
     /// Event loop iterations. Stops advancing only if the thread hangs.
-    pub(crate) turns: AtomicU64,
+    pub(crate) loop_iterations: AtomicU64,
     /// How long the event loop has been stuck, or 0 while below the hang threshold. Written by the watchdog.
     pub(crate) hung_ms: AtomicU64,
     pub(crate) capacity_bytes: AtomicU64,
     pub(crate) used_bytes: AtomicU64,
     /// Total and free space available for new client data, excluding the spare space.
-    pub(crate) room_bytes: AtomicU64,
+    pub(crate) usable_bytes: AtomicU64,
     pub(crate) free_bytes: AtomicU64,
     pub(crate) journal_bytes: AtomicU64,
     pub(crate) journal_used_bytes: AtomicU64,
@@ -77,9 +77,9 @@ pub(crate) struct DeviceCounters {
     /// Changes that wait for a checkpoint to free space in the journal.
     pub(crate) journal_blocked: AtomicU64,
     /// Journal batches made durable, summed over all incarnations since the device was empty (S26).
-    pub(crate) durable_groups: AtomicU64,
+    pub(crate) durable_batches: AtomicU64,
     pub(crate) pgs_primary: AtomicU32,
-    pub(crate) pgs_backup: AtomicU32,
+    pub(crate) pgs_secondary: AtomicU32,
     pub(crate) pgs_joining: AtomicU32,
     /// Estimated bytes that this device, as primary, still has to resync.
     pub(crate) resync_left_bytes: AtomicU64,
@@ -111,7 +111,7 @@ pub(crate) struct DeviceCounters {
     /// Reports for the MDM leader, with the device id left unset: progress of trees and volume moves, and space usage
     /// per volume.
     pub(crate) layers: watch::Sender<DeviceLayers>,
-    pub(crate) census: watch::Sender<DeviceCensus>,
+    pub(crate) usage: watch::Sender<DeviceCensus>,
     /// The newest generation of the token secret that this thread verifies with; 0 if it has none yet.
     pub(crate) newest_key: AtomicU32,
     /// Latency of successful client reads, from admission to reply.
@@ -119,18 +119,19 @@ pub(crate) struct DeviceCounters {
     /// Latency of acknowledged client writes.
     pub(crate) write_latency: Histogram,
     /// Timing of the disk's operations.
-    pub(crate) meter: Arc<Meter>,
+    pub(crate) meter: Arc<LatencyMeter>,
     rates: Mutex<Rates>,
 }
 
 impl DeviceCounters {
-    pub(super) fn new(meter: Arc<Meter>) -> Self {
+    pub(super) fn new(meter: Arc<LatencyMeter>) -> Self {
         Self { meter, ..Self::default() }
     }
 
     /// Returns whether IO is waiting: a client request is pending, or a disk operation is overdue.
-    pub(crate) fn waits(&self, now: MonotonicTime) -> bool {
-        self.waiting.load(Ordering::Relaxed) || self.meter.oldest(now).is_some_and(|age| age > DISK_WAITS)
+    pub(crate) fn is_io_waiting(&self, now: MonotonicTime) -> bool {
+        self.waiting.load(Ordering::Relaxed)
+            || self.meter.oldest_in_flight(now).is_some_and(|age| age > DISK_SLOW_THRESHOLD)
     }
 
     /// Returns a count of completed requests and disk operations. If it stands still while IO waits, the device is
@@ -144,15 +145,15 @@ impl DeviceCounters {
         self.rates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Samples the counters for [`Self::rates_now`]. Called once a second.
-    pub(crate) fn look_at_rates(&self) {
+    /// Samples the counters for [`Self::current_rates`]. Called once a second.
+    pub(crate) fn sample_rates(&self) {
         let of = [&self.reads, &self.read_bytes, &self.writes, &self.written_bytes, &self.resync_sent_bytes];
         let counts = of.map(|counter| counter.load(Ordering::Relaxed));
-        self.rates().add(Look { at: MonotonicTime::now(), counts });
+        self.rates().add(RateSample { at: MonotonicTime::now(), counts });
     }
 
     /// Returns the IO rates over the last ten seconds.
-    pub(crate) fn rates_now(&self) -> DeviceRates {
+    pub(crate) fn current_rates(&self) -> DeviceRates {
         self.rates().get()
     }
 
@@ -160,8 +161,8 @@ impl DeviceCounters {
         Revision(self.confirmed.load(Ordering::Acquire))
     }
 
-    pub(super) fn say_join_trouble(&self, trouble: Option<String>) {
-        let mut said = self.join_trouble.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn set_resync_error(&self, trouble: Option<String>) {
+        let mut said = self.resync_error.lock().unwrap_or_else(PoisonError::into_inner);
         if *said != trouble {
             if let Some(why) = &trouble {
                 tracing::warn!(why, "resync is stuck; retrying with backoff");
@@ -170,37 +171,37 @@ impl DeviceCounters {
         }
     }
 
-    pub(super) fn say_no_room(&self, copies: Vec<(PgId, DeviceId)>) {
-        *self.no_room.lock().unwrap_or_else(PoisonError::into_inner) = copies;
+    pub(super) fn set_blocked_resyncs(&self, copies: Vec<(PgId, DeviceId)>) {
+        *self.blocked_resyncs.lock().unwrap_or_else(PoisonError::into_inner) = copies;
     }
 
     /// Returns the resyncs from this device that are blocked by lack of space, as (PG, target device).
-    pub(crate) fn no_room(&self) -> Vec<(PgId, DeviceId)> {
-        self.no_room.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn blocked_resyncs(&self) -> Vec<(PgId, DeviceId)> {
+        self.blocked_resyncs.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns a message for the operator if a healthy device cannot do its job, for example because it ignores the map
     /// or cannot complete a resync.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         if self.ahead_of_map.load(Ordering::Relaxed) {
             let why = "ignoring the cluster map: the device has more placement groups than its pool has in the map, \
                        which predates a PG split or comes from an older backup; if this persists, run \
                        `pflex device remove` and add the device again, empty";
             return Some(why.to_owned());
         }
-        self.join_trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.resync_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the number of PGs that are unavailable until this device is reopened; `None` if there are none.
-    pub(crate) fn stuck(&self) -> Option<u32> {
-        Some(self.stuck_groups.load(Ordering::Relaxed)).filter(|groups| *groups > 0)
+    pub(crate) fn stuck_pg_count(&self) -> Option<u32> {
+        Some(self.stuck_pgs.load(Ordering::Relaxed)).filter(|groups| *groups > 0)
     }
 
     /// Returns why the device is out of service; `None` if it is healthy.
-    pub(crate) fn sick(&self, now: MonotonicTime) -> Option<String> {
+    pub(crate) fn failure_reason(&self, now: MonotonicTime) -> Option<String> {
         match self.hung_ms.load(Ordering::Relaxed) {
             0 => self.poison.get().cloned().or_else(|| {
-                let hung = self.meter.oldest(now).filter(|age| *age > DISK_HANGS)?;
+                let hung = self.meter.oldest_in_flight(now).filter(|age| *age > DISK_HANG_TIMEOUT)?;
                 Some(format!("a disk operation has hung for {}", format_duration(Duration::from_secs(hung.as_secs()))))
             }),
             hung_ms => {
@@ -230,7 +231,7 @@ impl DeviceHandle {
 
     /// Sends a command without waiting, so that a hung thread cannot block work for other devices. Returns whether it
     /// was queued.
-    pub(crate) fn offer(&self, command: Command) -> bool {
+    pub(crate) fn try_send(&self, command: Command) -> bool {
         let offered = self.commands.try_send(command);
         if offered.is_err() {
             tracing::debug!(device = %self.own.device, "command dropped: the data thread's queue is full or closed");
@@ -259,19 +260,19 @@ impl DeviceHandle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::device::{Device as _, Fault, FaultyDevice, Injected, MemoryDevice, Op, OpKind, TimedDevice, run};
+    use crate::device::{Device as _, Fault, FaultEffect, FaultyDevice, MemoryDevice, Op, OpKind, TimedDevice, run};
 
     #[test]
-    fn a_disk_that_hangs_is_waited_for_and_then_out_of_service_until_it_answers() {
+    fn a_hung_disk_is_reported_as_waiting_then_as_failed_until_it_answers() {
         let faulty = FaultyDevice::new(MemoryDevice::new(1 << 20));
         let (device, meter) = TimedDevice::new(Arc::clone(&faulty) as _);
         let counters = DeviceCounters::new(meter);
         let start = MonotonicTime::now().since_boot();
         let after = |ms| MonotonicTime::from_start(start + Duration::from_millis(ms));
-        let told = |ms| (counters.waits(after(ms)), counters.sick(after(ms)).is_some());
+        let told = |ms| (counters.is_io_waiting(after(ms)), counters.failure_reason(after(ms)).is_some());
         run(device.as_ref(), Op::Sync).unwrap();
         assert_eq!((told(60_000), counters.progress()), ((false, false), 1));
-        faulty.inject(Fault { kind: OpKind::Sync, after: 0, within: None, injected: Injected::Delay });
+        faulty.inject(Fault { kind: OpKind::Sync, after: 0, within: None, effect: FaultEffect::Delay });
         device.submit(Op::Sync, Box::new(drop));
         assert_eq!([told(500), told(5_000), told(20_000)], [(false, false), (true, false), (true, true)]);
         assert_eq!(counters.progress(), 1, "the leader finds no progress before that");
@@ -288,7 +289,7 @@ mod stuck_tests {
 
     use super::*;
     use crate::{
-        device::{Fault, FaultyDevice, Injected, OpKind},
+        device::{Fault, FaultEffect, FaultyDevice, OpKind},
         payload::Payload,
         replication::{ClientKey, ClientWrite, CoreConfig, Event, Extent, RequestId, WriteKind},
         worker::{testing, worker::Worker},
@@ -296,7 +297,7 @@ mod stuck_tests {
 
     /// Uses a single in-sync replica on a disk that fails a write.
     #[tokio::test]
-    async fn a_group_whose_only_copy_cannot_apply_a_write_is_stuck() {
+    async fn a_pg_whose_only_replica_cannot_apply_a_write_is_stuck() {
         let (device, meta) = testing::disk();
         let device = FaultyDevice::new(device);
         let (config, _reports) = testing::config(device.clone(), &meta);
@@ -313,12 +314,12 @@ mod stuck_tests {
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,
-            to_activate: false,
+            needs_activation: false,
         };
         worker.pgs.push(pg, Event::Config { config: config(&[]), joiners: Vec::new() });
-        worker.decide();
+        worker.run_cores();
         assert!(worker.pgs[&pg].core.is_serving());
-        device.inject(Fault { kind: OpKind::WriteDurable, after: 0, within: None, injected: Injected::Error });
+        device.inject(Fault { kind: OpKind::WriteDurable, after: 0, within: None, effect: FaultEffect::Error });
         let write = ClientWrite {
             request: RequestId(1),
             epoch: Epoch(1),
@@ -336,23 +337,23 @@ mod stuck_tests {
             trace: None,
         };
         worker.pgs.push(pg, Event::Write(write));
-        worker.decide();
+        worker.run_cores();
         worker.publish();
-        assert_eq!(counters.stuck(), None, "it is being written");
+        assert_eq!(counters.stuck_pg_count(), None, "it is being written");
         while worker.store.poison().is_none() {
             let durable = worker.store.durable().await;
             worker.on_durable(durable);
         }
-        worker.decide();
+        worker.run_cores();
         worker.publish();
         assert!(worker.pgs[&pg].core.status().failed);
-        assert_eq!(counters.stuck(), Some(1));
+        assert_eq!(counters.stuck_pg_count(), Some(1));
         // Once another replica is in sync, the PG is served without this one.
         let other = Member { device: DeviceId(2), ..own };
         let next = CoreConfig { epoch: Epoch(2), primary: Some(other.device), ..config(&[other]) };
         worker.pgs.push(pg, Event::Config { config: next, joiners: Vec::new() });
-        worker.decide();
+        worker.run_cores();
         worker.publish();
-        assert_eq!(counters.stuck(), None);
+        assert_eq!(counters.stuck_pg_count(), None);
     }
 }

@@ -9,14 +9,14 @@ use pflex_proto::{
 
 use super::{
     command::Accepted,
-    connections::Party,
+    connections::RemoteEnd,
     links::{LinkContext, Links},
 };
 
 /// Answers a `Hello` and registers the connection, or refuses it if the cluster, protocol version or peer is wrong.
 pub(super) fn accept(links: &mut Links, cx: &mut LinkContext<'_>, accepted: Accepted) {
     let Accepted { stream, hello, request_id, leftover } = accepted;
-    let stream = match stream.join() {
+    let stream = match stream.attach() {
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(%error, "cannot hand a connection over to the data thread"),
     };
@@ -31,22 +31,22 @@ pub(super) fn accept(links: &mut Links, cx: &mut LinkContext<'_>, accepted: Acce
     } else {
         None
     };
-    let party = match hello.peer {
-        Peer::Sdc { sdc, process } => Party::Sdc { sdc, process },
-        Peer::Replication(member) => Party::Replication(member),
-        Peer::Lease(member) => Party::Lease(member),
-        Peer::Move(_) => Party::MoveSource,
+    let remote = match hello.peer {
+        Peer::Sdc { sdc, process } => RemoteEnd::Sdc { sdc, process },
+        Peer::Replication(member) => RemoteEnd::Replication(member),
+        Peer::Lease(member) => RemoteEnd::Lease(member),
+        Peer::Move(_) => RemoteEnd::MoveSource,
     };
     let version = version.unwrap_or(OLDEST_PROTOCOL_VERSION);
     if let Some((code, why)) = wrong {
         // Register under a dummy identity, so that nothing on this connection counts as coming from the claimed
         // peer.
-        let nobody = Party::Sdc { sdc: SdcId(0), process: ProcessId::default() };
-        let id = links.register(cx, (nobody, version), stream, leftover, None);
+        let dummy = RemoteEnd::Sdc { sdc: SdcId(0), process: ProcessId::default() };
+        let id = links.register(cx, (dummy, version), stream, leftover, None);
         cx.connections.refuse(id, request_id, code, why);
         return;
     }
-    let id = links.register(cx, (party, version), stream, leftover, None);
+    let id = links.register(cx, (remote, version), stream, leftover, None);
     let reply = HelloReply { version, incarnation: cx.env.own.incarnation };
     cx.connections.push(id, FrameKind::HelloReply, request_id, &reply, Bytes::new());
 }

@@ -26,12 +26,12 @@ use pflex_proto::{
 use crate::replication::{Head, Time};
 
 /// After this time a gate opens by itself and its attempt fails, so that a dead MDM leader cannot stall applications.
-pub(super) const LONGEST_PAUSE: Duration = Duration::from_millis(40);
+pub(super) const GATE_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Identifies one attempt of a snapshot barrier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Attempt {
-    pub(super) cut: u64,
+pub(super) struct BarrierAttempt {
+    pub(super) barrier: u64,
     pub(super) number: u32,
 }
 
@@ -49,23 +49,23 @@ enum GateState {
 
 /// The head layers and snapshot gates of the volumes on this device.
 #[derive(Debug, Default)]
-pub(super) struct Heads {
+pub(super) struct HeadLayers {
     map: Arc<ClusterMap>,
     /// The running barrier attempt of each volume that has one.
-    cutting: BTreeMap<VolumeId, Attempt>,
-    gates: BTreeMap<Attempt, GateState>,
+    running_barriers: BTreeMap<VolumeId, BarrierAttempt>,
+    gates: BTreeMap<BarrierAttempt, GateState>,
     /// Cached views of the volumes that were used since their tree or head last changed.
     views: HashMap<VolumeId, Arc<View>>,
 }
 
-impl Heads {
+impl HeadLayers {
     /// The map in force.
     pub(super) const fn map(&self) -> &Arc<ClusterMap> {
         &self.map
     }
 
     /// Puts a newer map in force. Returns the volumes whose head layer changed.
-    pub(super) fn follow(&mut self, map: Arc<ClusterMap>) -> BTreeSet<VolumeId> {
+    pub(super) fn apply_map(&mut self, map: Arc<ClusterMap>) -> BTreeSet<VolumeId> {
         let before = std::mem::replace(&mut self.map, map);
         if before.trees.is_empty() && self.map.trees.is_empty() {
             return BTreeSet::new();
@@ -80,43 +80,44 @@ impl Heads {
                 raised.insert(id);
             }
             self.views.remove(&id);
-            self.cutting.remove(&id);
-            self.cutting.extend(is.and_then(|volume| running_cut(volume)).map(|cut| (id, attempt_of(cut))));
+            self.running_barriers.remove(&id);
+            self.running_barriers
+                .extend(is.and_then(|volume| running_barrier(volume)).map(|barrier| (id, attempt_of(barrier))));
         }
-        self.gates.retain(|attempt, _| self.cutting.values().any(|running| running == attempt));
+        self.gates.retain(|attempt, _| self.running_barriers.values().any(|running| running == attempt));
         raised
     }
 
     /// Returns the volumes of an attempt; empty unless the attempt is running in the map in force (L2).
-    pub(super) fn volumes_of(&self, attempt: Attempt) -> impl Iterator<Item = &Arc<VolumeInfo>> {
-        let ids = self.cutting.iter().filter(move |(_, running)| **running == attempt);
+    pub(super) fn volumes_of(&self, attempt: BarrierAttempt) -> impl Iterator<Item = &Arc<VolumeInfo>> {
+        let ids = self.running_barriers.iter().filter(move |(_, running)| **running == attempt);
         ids.filter_map(|(id, _)| self.map.volumes.get(id))
     }
 
     /// Closes an attempt's gate. Returns the volumes whose head layer changed; empty if the attempt is not running or
     /// has already closed.
-    pub(super) fn close(&mut self, attempt: Attempt, now: Time) -> BTreeSet<VolumeId> {
+    pub(super) fn close_gate(&mut self, attempt: BarrierAttempt, now: Time) -> BTreeSet<VolumeId> {
         let volumes: BTreeSet<VolumeId> = self.volumes_of(attempt).map(|volume| volume.id).collect();
         if volumes.is_empty() || self.gates.contains_key(&attempt) {
             return BTreeSet::new();
         }
         // If the map already holds the affected IO (L15), the gate need not block anything.
         let is_held = self.volumes_of(attempt).all(|volume| held_from(volume).is_some());
-        let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(LONGEST_PAUSE) } };
+        let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(GATE_TIMEOUT) } };
         self.gates.insert(attempt, gate);
         self.views.retain(|id, _| !volumes.contains(id));
         volumes
     }
 
     /// Opens an attempt's gate. Returns whether the gate stayed closed until this order, without timing out (L3).
-    pub(super) fn open(&mut self, attempt: Attempt) -> bool {
+    pub(super) fn open_gate(&mut self, attempt: BarrierAttempt) -> bool {
         let Some(gate) = self.gates.get_mut(&attempt).filter(|gate| **gate != GateState::Expired) else { return false };
         *gate = GateState::Opened;
         true
     }
 
     /// Returns whether an attempt has closed its gate here and can still succeed according to the map.
-    pub(super) fn has_closed(&self, attempt: Attempt) -> bool {
+    pub(super) fn has_closed(&self, attempt: BarrierAttempt) -> bool {
         self.gates.contains_key(&attempt)
     }
 
@@ -138,23 +139,23 @@ impl Heads {
     /// Returns the layer that a request writes and the view that it reads; `None` if the request must wait. The request
     /// was admitted by a map that may not be in force yet, so it also waits until a new clone, a move or a snapshot's
     /// writability is known here.
-    pub(super) fn pass(&mut self, io: &IoHeader, writes: bool) -> Option<Head> {
+    pub(super) fn resolve_head(&mut self, io: &IoHeader, writes: bool) -> Option<Head> {
         let volume = self.map.volumes.get(&io.volume).filter(|volume| volume.vtree == io.chunk.vtree)?;
         if volume.layers.is_plain() {
             return Some(Head::default());
         }
-        let gate = running_cut(volume).and_then(|cut| self.gates.get(&attempt_of(cut)));
+        let gate = running_barrier(volume).and_then(|barrier| self.gates.get(&attempt_of(barrier)));
         let is_closed = volume.layers.frozen || matches!(gate, Some(GateState::Closed { .. }));
         let end = io.chunk.index.0 * u64::from(CHUNK_SIZE) + u64::from(io.offset + io.length);
         if (writes && is_closed) || held_from(volume).is_some_and(|from| end > from) || self.is_switching(volume) {
             return None;
         }
-        Some(Head::of(self.layer(volume), self.view(io.volume)?))
+        Some(Head::layered(self.layer(volume), self.view(io.volume)?))
     }
 
-    /// Like [`Self::pass`], but a tree that has no layers in the `newest` map never waits.
+    /// Like [`Self::resolve_head`], but a tree that has no layers in the `newest` map never waits.
     pub(super) fn head_for(&mut self, newest: &ClusterMap, io: &IoHeader, writes: bool) -> Option<Head> {
-        if newest.trees.contains_key(&io.chunk.vtree) { self.pass(io, writes) } else { Some(Head::default()) }
+        if newest.trees.contains_key(&io.chunk.vtree) { self.resolve_head(io, writes) } else { Some(Head::default()) }
     }
 
     /// Returns the PGs whose primary is `device` in the map in force.
@@ -174,8 +175,8 @@ impl Heads {
     }
 
     fn layer(&self, volume: &VolumeInfo) -> LayerId {
-        let before_close = running_cut(volume).filter(|cut| !self.has_closed(attempt_of(cut)));
-        before_close.map_or(volume.layers.head, |cut| LayerId(cut.from_layer_id))
+        let before_close = running_barrier(volume).filter(|barrier| !self.has_closed(attempt_of(barrier)));
+        before_close.map_or(volume.layers.head, |barrier| LayerId(barrier.from_layer_id))
     }
 
     /// Returns whether the volume is writable and in the last round of a move (L15).
@@ -185,16 +186,16 @@ impl Heads {
     }
 }
 
-fn running_cut(volume: &VolumeInfo) -> Option<&pb::OpenCut> {
-    volume.layers.cut.as_ref().filter(|cut| !cut.void)
+fn running_barrier(volume: &VolumeInfo) -> Option<&pb::OpenCut> {
+    volume.layers.barrier.as_ref().filter(|barrier| !barrier.void)
 }
 
 fn held_from(volume: &VolumeInfo) -> Option<u64> {
-    running_cut(volume)?.hold_from_byte
+    running_barrier(volume)?.hold_from_byte
 }
 
-const fn attempt_of(cut: &pb::OpenCut) -> Attempt {
-    Attempt { cut: cut.id, number: cut.attempt }
+const fn attempt_of(barrier: &pb::OpenCut) -> BarrierAttempt {
+    BarrierAttempt { barrier: barrier.id, number: barrier.attempt }
 }
 
 #[cfg(test)]
@@ -206,7 +207,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    const ATTEMPT: Attempt = Attempt { cut: 7, number: 1 };
+    const ATTEMPT: BarrierAttempt = BarrierAttempt { barrier: 7, number: 1 };
 
     /// Returns the header of a one-block request to chunk `index` of volume 1.
     pub(in crate::worker) fn io(index: u64) -> IoHeader {
@@ -215,47 +216,48 @@ pub(super) mod tests {
         IoHeader { session, session_sequence: 1, volume, pg, epoch: Epoch(1), chunk, offset: 0, length: 4096 }
     }
 
-    /// Returns `Heads` with `volume` as volume 1, in a tree of layers 0 and 1.
-    fn heads(volume: pb::Volume) -> Heads {
+    /// Returns `HeadLayers` with `volume` as volume 1, in a tree of layers 0 and 1.
+    fn heads(volume: pb::Volume) -> HeadLayers {
         let mut tree = Tree::new();
-        tree.grow(LayerId(0)).unwrap();
+        tree.add_layer(LayerId(0)).unwrap();
         let trees = vec![tree.to_message(VtreeId(1), PoolId(1), Revision(1))];
         let volumes = vec![pb::Volume { id: 1, vtree_id: 1, ..volume }];
         let full = pb::ClusterMap { cluster_id: vec![1; 16], revision: 1, volumes, trees, ..Default::default() };
-        let mut heads = Heads::default();
-        heads.follow(Arc::new(ClusterMap::from_full(full).unwrap()));
+        let mut heads = HeadLayers::default();
+        heads.apply_map(Arc::new(ClusterMap::from_full(full).unwrap()));
         heads
     }
 
-    fn cutting(hold_from_byte: Option<u64>) -> Heads {
-        let cut = pb::OpenCut { id: ATTEMPT.cut, attempt: ATTEMPT.number, hold_from_byte, ..Default::default() };
-        heads(pb::Volume { head_layer_id: Some(1), cut: Some(cut), ..Default::default() })
+    fn with_running_barrier(hold_from_byte: Option<u64>) -> HeadLayers {
+        let barrier =
+            pb::OpenCut { id: ATTEMPT.barrier, attempt: ATTEMPT.number, hold_from_byte, ..Default::default() };
+        heads(pb::Volume { head_layer_id: Some(1), cut: Some(barrier), ..Default::default() })
     }
 
     /// Returns the layers used by a read and by a write; `None` if the request waits.
-    fn layers(heads: &mut Heads, index: u64) -> [Option<u32>; 2] {
-        [false, true].map(|writes| heads.pass(&io(index), writes).map(|head| head.layer.0))
+    fn layers(heads: &mut HeadLayers, index: u64) -> [Option<u32>; 2] {
+        [false, true].map(|writes| heads.resolve_head(&io(index), writes).map(|head| head.layer.0))
     }
 
     #[test]
-    fn a_gate_that_opened_by_itself_stays_open_and_says_so() {
-        let mut heads = cutting(None);
-        heads.close(Attempt { number: 2, ..ATTEMPT }, Time(0));
+    fn a_gate_that_timed_out_stays_open_and_reports_it() {
+        let mut heads = with_running_barrier(None);
+        heads.close_gate(BarrierAttempt { number: 2, ..ATTEMPT }, Time(0));
         assert_eq!(layers(&mut heads, 0), [Some(0), Some(0)], "the map of that attempt is not in force");
-        heads.close(ATTEMPT, Time(0));
+        heads.close_gate(ATTEMPT, Time(0));
         assert_eq!(layers(&mut heads, 0), [Some(1), None]);
         let later = heads.expires_at().unwrap();
         heads.expire(later);
-        heads.close(ATTEMPT, later);
-        assert_eq!((layers(&mut heads, 0), heads.open(ATTEMPT)), ([Some(1), Some(1)], false));
+        heads.close_gate(ATTEMPT, later);
+        assert_eq!((layers(&mut heads, 0), heads.open_gate(ATTEMPT)), ([Some(1), Some(1)], false));
     }
 
     #[test]
-    fn a_shrink_holds_the_tail_alone_and_without_a_timer() {
-        let mut heads = cutting(Some(4096));
-        heads.close(ATTEMPT, Time(0));
+    fn a_shrink_holds_only_the_tail_and_has_no_timeout() {
+        let mut heads = with_running_barrier(Some(4096));
+        heads.close_gate(ATTEMPT, Time(0));
         assert_eq!((layers(&mut heads, 0), heads.expires_at()), ([Some(1), Some(1)], None));
-        assert!(heads.open(ATTEMPT));
+        assert!(heads.open_gate(ATTEMPT));
         assert_eq!(layers(&mut heads, 1), [None, None]);
     }
 

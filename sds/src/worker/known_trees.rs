@@ -17,25 +17,25 @@ use pflex_proto::{
 };
 
 /// Maximum number of tombstones, of about 30 bytes each. The oldest are dropped first.
-const MAX_DELETED: usize = 1024;
+const MAX_TOMBSTONES: usize = 1024;
 
 /// The tree records that this device keeps on disk.
 #[derive(Debug)]
-pub(super) struct KnownTrees {
+pub(super) struct PersistedTrees {
     /// The records that are on disk or being written.
     records: BTreeMap<VtreeId, KnownTree>,
     /// The map that the records were last compared with.
     map: Arc<ClusterMap>,
 }
 
-impl KnownTrees {
+impl PersistedTrees {
     pub(super) fn new(records: Vec<KnownTree>) -> Self {
         let by_id = records.into_iter().filter_map(|record| Some((VtreeId(record.tree.as_ref()?.id), record)));
         Self { records: by_id.collect(), map: Arc::default() }
     }
 
     /// Returns the records that `map` changes. `None` means that the tree's record is to be deleted.
-    pub(super) fn follow(&mut self, map: &Arc<ClusterMap>, own: DeviceId) -> Vec<(VtreeId, Option<KnownTree>)> {
+    pub(super) fn apply_map(&mut self, map: &Arc<ClusterMap>, own: DeviceId) -> Vec<(VtreeId, Option<KnownTree>)> {
         let before = std::mem::replace(&mut self.map, Arc::clone(map));
         if map.trees.is_empty() && self.records.is_empty() {
             return Vec::new();
@@ -50,13 +50,13 @@ impl KnownTrees {
         };
         let mut rows = Vec::new();
         for (id, record) in self.records_of(changed, pool(map)) {
-            if self.records.get(&id).is_none_or(|kept| replaces(&record, kept)) {
+            if self.records.get(&id).is_none_or(|kept| supersedes(&record, kept)) {
                 self.records.insert(id, record.clone());
                 rows.push((id, Some(record)));
             }
         }
         if !rows.is_empty() {
-            rows.extend(self.forget_oldest().into_iter().map(|id| (id, None)));
+            rows.extend(self.drop_oldest_tombstones().into_iter().map(|id| (id, None)));
         }
         rows
     }
@@ -86,17 +86,17 @@ impl KnownTrees {
         records
     }
 
-    fn forget_oldest(&mut self) -> Vec<VtreeId> {
+    fn drop_oldest_tombstones(&mut self) -> Vec<VtreeId> {
         let deleted = self.records.iter().filter(|(_, record)| record.volumes.is_empty());
         let mut deleted: Vec<_> = deleted.map(|(id, record)| (revision(record), *id)).collect();
         deleted.sort_unstable();
-        deleted.truncate(deleted.len().saturating_sub(MAX_DELETED));
+        deleted.truncate(deleted.len().saturating_sub(MAX_TOMBSTONES));
         deleted.into_iter().filter_map(|(_, id)| self.records.remove(&id).map(|_| id)).collect()
     }
 }
 
 /// Returns whether `record` is newer than `kept` and differs in content.
-fn replaces(record: &KnownTree, kept: &KnownTree) -> bool {
+fn supersedes(record: &KnownTree, kept: &KnownTree) -> bool {
     let layers = |record: &KnownTree| record.tree.as_ref().and_then(|tree| Tree::try_from(tree).ok());
     revision(record) > revision(kept) && (record.volumes != kept.volumes || layers(record) != layers(kept))
 }
@@ -130,14 +130,14 @@ mod tests {
     }
 
     /// Returns the revision and the volume count of each record that `map` causes to be written.
-    fn written(known: &mut KnownTrees, map: &Arc<ClusterMap>) -> Vec<(u64, usize)> {
-        let records = known.follow(map, OWN).into_iter().filter_map(|(_, record)| record);
+    fn written(known: &mut PersistedTrees, map: &Arc<ClusterMap>) -> Vec<(u64, usize)> {
+        let records = known.apply_map(map, OWN).into_iter().filter_map(|(_, record)| record);
         records.map(|record| (revision(&record).0, record.volumes.len())).collect()
     }
 
     #[test]
     fn a_new_volume_makes_a_newer_record_though_the_layers_stay() {
-        let mut known = KnownTrees::new(Vec::new());
+        let mut known = PersistedTrees::new(Vec::new());
         assert_eq!(written(&mut known, &map(3, 1, &[2])), [(3, 1)]);
         assert_eq!(written(&mut known, &map(4, 1, &[2])), []);
         assert_eq!(written(&mut known, &map(5, 1, &[2, 3])), [(5, 2)]);
@@ -145,15 +145,15 @@ mod tests {
 
     #[test]
     fn a_tree_that_was_deleted_during_a_restart_is_recorded_as_deleted_but_not_by_an_older_map() {
-        let mut known = KnownTrees::new(Vec::new());
-        known.follow(&map(5, 1, &[2]), OWN);
-        let restarted = || KnownTrees::new(known.records.values().cloned().collect());
+        let mut known = PersistedTrees::new(Vec::new());
+        known.apply_map(&map(5, 1, &[2]), OWN);
+        let restarted = || PersistedTrees::new(known.records.values().cloned().collect());
         assert_eq!(written(&mut restarted(), &map(4, 1, &[])), []);
         assert_eq!(written(&mut restarted(), &map(6, 1, &[])), [(6, 0)]);
     }
 
     #[test]
     fn trees_of_other_pools_are_not_kept() {
-        assert_eq!(written(&mut KnownTrees::new(Vec::new()), &map(3, 2, &[2])), []);
+        assert_eq!(written(&mut PersistedTrees::new(Vec::new()), &map(3, 2, &[2])), []);
     }
 }

@@ -25,13 +25,13 @@ use tokio_util::sync::CancellationToken;
 use super::{
     command::Report,
     connection::{MAX_UNSENT_BYTES, copied_if_small},
-    connections::{Connections, Party},
-    deaths::Deaths,
+    connections::{Connections, RemoteEnd},
+    deaths::DeadPeerDetector,
     env::Env,
     pg_table::PgTable,
-    renewal::Renewal,
-    resync::Resync,
-    slot::Slot,
+    renewal::LeaseRenewal,
+    resync::ResyncThrottle,
+    slot::LocalReplica,
     wire,
 };
 use crate::{
@@ -41,9 +41,9 @@ use crate::{
 };
 
 /// Delay between connection attempts.
-const REDIAL: Duration = Duration::from_millis(50);
+const REDIAL_DELAY: Duration = Duration::from_millis(50);
 /// A peer that accepts the connection but does not answer the `Hello` within this time counts as unreachable.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the queue of newly established links that wait for the event loop.
 const MAX_LINK_EVENTS: usize = 64;
 
@@ -52,15 +52,15 @@ const MAX_LINK_EVENTS: usize = 64;
 pub(super) struct LinkUp {
     member: Member,
     version: u16,
-    purpose: Purpose,
+    kind: LinkKind,
     stream: DataStream,
     leftover: BytesMut,
-    gone: tokio_util::sync::DropGuard,
+    redial_guard: tokio_util::sync::DropGuard,
 }
 
 /// What a link is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Purpose {
+enum LinkKind {
     Replication,
     Lease,
     Move,
@@ -109,14 +109,14 @@ impl Links {
     pub(super) fn dial(&mut self, peers: &HashMap<DeviceId, (SdsId, Endpoint)>) {
         let higher = peers.iter().filter(|(device, _)| **device > self.own.device);
         let before = std::mem::take(&mut self.dialing);
-        self.dialing = self.redial(before, higher, &[Purpose::Replication, Purpose::Lease]);
+        self.dialing = self.redial(before, higher, &[LinkKind::Replication, LinkKind::Lease]);
     }
 
     /// Keeps dialing exactly these targets of volume moves. Returns the connections to former targets, for the caller
     /// to close.
     pub(super) fn dial_targets(&mut self, targets: &HashMap<DeviceId, (SdsId, Endpoint)>) -> Vec<ConnectionId> {
         let before = std::mem::take(&mut self.dialing_targets);
-        self.dialing_targets = self.redial(before, targets.iter(), &[Purpose::Move]);
+        self.dialing_targets = self.redial(before, targets.iter(), &[LinkKind::Move]);
         self.targets.iter().filter(|(device, _)| !targets.contains_key(device)).map(|(_, id)| *id).collect()
     }
 
@@ -130,7 +130,7 @@ impl Links {
         &self,
         mut before: Dialing,
         wanted: impl Iterator<Item = (&'a DeviceId, &'a (SdsId, Endpoint))>,
-        purposes: &[Purpose],
+        purposes: &[LinkKind],
     ) -> Dialing {
         let mut dialing = Dialing::new();
         for (device, (sds, endpoint)) in wanted {
@@ -139,7 +139,7 @@ impl Links {
                 continue;
             }
             let stop = CancellationToken::new();
-            for purpose in purposes.iter().copied() {
+            for kind in purposes.iter().copied() {
                 let dialer = Dialer {
                     cluster: self.cluster,
                     own: self.own,
@@ -147,7 +147,7 @@ impl Links {
                     sds: *sds,
                     endpoint: endpoint.clone(),
                     tls: self.tls.clone(),
-                    purpose,
+                    kind,
                     up: self.up.clone(),
                 };
                 tokio::task::spawn_local(stop.clone().run_until_cancelled_owned(dialer.run()));
@@ -170,7 +170,7 @@ impl Links {
     }
 
     /// Returns whether any connection to this incarnation of a peer is up.
-    pub(super) fn reach(&self, member: Member) -> bool {
+    pub(super) fn is_connected(&self, member: Member) -> bool {
         let is_it = |link: Option<&(Member, ConnectionId)>| link.is_some_and(|(known, _)| *known == member);
         is_it(self.replication.get(&member.device)) || is_it(self.leases.get(&member.device))
     }
@@ -219,7 +219,7 @@ struct Dialer {
     sds: SdsId,
     endpoint: Endpoint,
     tls: TlsContext,
-    purpose: Purpose,
+    kind: LinkKind,
     up: mpsc::Sender<LinkUp>,
 }
 
@@ -227,29 +227,29 @@ impl Dialer {
     /// Dials, and redials after every disconnect, until cancelled.
     async fn run(self) {
         loop {
-            match tokio::time::timeout(GREETING_TIMEOUT, self.greet()).await {
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake()).await {
                 Ok(Ok((member, version, stream, leftover))) => {
-                    let gone = CancellationToken::new();
-                    let guard = gone.clone().drop_guard();
-                    let up = LinkUp { member, version, purpose: self.purpose, stream, leftover, gone: guard };
+                    let redial_guard = CancellationToken::new();
+                    let guard = redial_guard.clone().drop_guard();
+                    let up = LinkUp { member, version, kind: self.kind, stream, leftover, redial_guard: guard };
                     if self.up.send(up).await.is_err() {
                         return;
                     }
-                    gone.cancelled().await;
+                    redial_guard.cancelled().await;
                 }
                 Ok(Err(error)) => tracing::debug!(peer = %self.endpoint, %error, "cannot connect to the peer"),
                 Err(_) => tracing::debug!(peer = %self.endpoint, "handshake with the peer timed out"),
             }
-            tokio::time::sleep(REDIAL).await;
+            tokio::time::sleep(REDIAL_DELAY).await;
         }
     }
 
-    async fn greet(&self) -> anyhow::Result<(Member, u16, DataStream, BytesMut)> {
+    async fn handshake(&self) -> anyhow::Result<(Member, u16, DataStream, BytesMut)> {
         let stream = dial_data(&self.endpoint, self.sds, &self.tls).await?;
-        let peer = match self.purpose {
-            Purpose::Replication => Peer::Replication(self.own),
-            Purpose::Lease => Peer::Lease(self.own),
-            Purpose::Move => Peer::Move(self.own),
+        let peer = match self.kind {
+            LinkKind::Replication => Peer::Replication(self.own),
+            LinkKind::Lease => Peer::Lease(self.own),
+            LinkKind::Move => Peer::Move(self.own),
         };
         let hello = Hello {
             oldest: OLDEST_PROTOCOL_VERSION,
@@ -278,7 +278,11 @@ impl Dialer {
 /// Checks whether to accept a link, which belongs to one incarnation of a device (S2). The map must show the device on
 /// that server and in no later incarnation (the map may lag). No later incarnation may be linked here: a stale process
 /// must not displace it.
-fn is_welcome(member: Member, known: Option<(SdsId, Incarnation)>, linked: Option<Member>) -> Result<(), String> {
+fn check_incarnation(
+    member: Member,
+    known: Option<(SdsId, Incarnation)>,
+    linked: Option<Member>,
+) -> Result<(), String> {
     match known {
         None => Err(format!("device {} is not in this server's cluster map", member.device)),
         Some((sds, _)) if sds != member.sds => Err(format!("device {} belongs to server {sds}", member.device)),
@@ -299,8 +303,8 @@ pub(super) struct LinkContext<'a> {
     pub(super) env: &'a Env,
     pub(super) connections: &'a mut Connections,
     pub(super) pgs: &'a mut PgTable,
-    pub(super) deaths: &'a mut Deaths,
-    pub(super) renewal: &'a mut Renewal,
+    pub(super) dead_peers: &'a mut DeadPeerDetector,
+    pub(super) renewal: &'a mut LeaseRenewal,
 }
 
 impl Links {
@@ -309,7 +313,7 @@ impl Links {
         let known = env.map.devices.get(&member.device).map(|device| (device.sds, device.incarnation));
         let links = [&self.replication, &self.leases];
         let linked = links.iter().filter_map(|links| links.get(&member.device).map(|(linked, _)| *linked));
-        is_welcome(member, known, linked.max_by_key(|linked| linked.incarnation))
+        check_incarnation(member, known, linked.max_by_key(|linked| linked.incarnation))
     }
 
     pub(super) fn on_link(&mut self, cx: &mut LinkContext<'_>, link: LinkUp) {
@@ -317,40 +321,40 @@ impl Links {
             // Dropping the link makes the dialer try again.
             return tracing::debug!(peer = %link.member, why, "link to a peer rejected");
         }
-        let party = match link.purpose {
-            Purpose::Replication => Party::Replication(link.member),
-            Purpose::Lease => Party::Lease(link.member),
-            Purpose::Move => Party::MoveTarget(link.member.device),
+        let remote = match link.kind {
+            LinkKind::Replication => RemoteEnd::Replication(link.member),
+            LinkKind::Lease => RemoteEnd::Lease(link.member),
+            LinkKind::Move => RemoteEnd::MoveTarget(link.member.device),
         };
-        self.register(cx, (party, link.version), link.stream, link.leftover, Some(link.gone));
+        self.register(cx, (remote, link.version), link.stream, link.leftover, Some(link.redial_guard));
     }
 
     /// Takes a connection that uses protocol `version` into service, replacing any older link to the same peer.
     pub(super) fn register(
         &mut self,
         cx: &mut LinkContext<'_>,
-        (party, version): (Party, u16),
+        (remote, version): (RemoteEnd, u16),
         stream: DataStream,
         leftover: BytesMut,
-        gone: Option<tokio_util::sync::DropGuard>,
+        redial_guard: Option<tokio_util::sync::DropGuard>,
     ) -> ConnectionId {
-        let id = cx.connections.open((party, version), stream, leftover, gone);
-        match party {
-            Party::Sdc { .. } | Party::MoveSource => {}
-            Party::MoveTarget(device) => {
+        let id = cx.connections.open((remote, version), stream, leftover, redial_guard);
+        match remote {
+            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => {}
+            RemoteEnd::MoveTarget(device) => {
                 if let Some(old) = self.targets.insert(device, id) {
                     self.close(cx.env, cx.connections, cx.pgs, old);
                 }
             }
-            Party::Lease(member) => {
-                cx.deaths.is_here(member);
+            RemoteEnd::Lease(member) => {
+                cx.dead_peers.clear_suspicion(member);
                 if let Some((_, old)) = self.leases.insert(member.device, (member, id)) {
                     self.close(cx.env, cx.connections, cx.pgs, old);
                 }
-                cx.renewal.want();
+                cx.renewal.schedule();
             }
-            Party::Replication(member) => {
-                cx.deaths.is_here(member);
+            RemoteEnd::Replication(member) => {
+                cx.dead_peers.clear_suspicion(member);
                 // Close the old link first, so that the replication cores learn that its messages may have been lost.
                 if let Some((_, old)) = self.replication.get(&member.device).copied() {
                     self.close(cx.env, cx.connections, cx.pgs, old);
@@ -363,18 +367,18 @@ impl Links {
     }
 
     fn close(&mut self, env: &Env, connections: &mut Connections, pgs: &mut PgTable, id: ConnectionId) {
-        if let Some(party) = connections.close(id) {
-            self.on_closed(env, pgs, id, party);
+        if let Some(remote) = connections.close(id) {
+            self.on_closed(env, pgs, id, remote);
         }
     }
 
     /// Removes the link that used a closed connection.
-    pub(super) fn on_closed(&mut self, env: &Env, pgs: &mut PgTable, id: ConnectionId, party: Party) {
-        match party {
-            Party::Sdc { .. } | Party::MoveSource => {}
-            Party::MoveTarget(_) => self.targets.retain(|_, known| *known != id),
-            Party::Lease(member) => self.lease_down(member, id),
-            Party::Replication(member) => {
+    pub(super) fn on_closed(&mut self, env: &Env, pgs: &mut PgTable, id: ConnectionId, remote: RemoteEnd) {
+        match remote {
+            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => {}
+            RemoteEnd::MoveTarget(_) => self.targets.retain(|_, known| *known != id),
+            RemoteEnd::Lease(member) => self.lease_down(member, id),
+            RemoteEnd::Replication(member) => {
                 if self.replication_down(member, id) {
                     withdraw_join_proposals(env, pgs, member);
                     pgs.broadcast(|| Event::PeerDisconnected(member));
@@ -389,7 +393,7 @@ impl Links {
         env: &Env,
         connections: &mut Connections,
         pgs: &mut PgTable,
-        resync: &mut Resync,
+        resync: &mut ResyncThrottle,
         message: &Message<Payload>,
     ) {
         #[cfg(test)]
@@ -398,10 +402,10 @@ impl Links {
         }
         let Some(id) = self.replication_to(message.to) else { return };
         if let Body::SyncChunk { image, .. } = &message.body {
-            let data = image.runs.iter().filter_map(|run| run.fill.data());
+            let data = image.runs.iter().filter_map(|run| run.content.data());
             let bytes = data.map(|payload| payload.data.len() as u64).sum();
             env.counters.resync_sent_bytes.fetch_add(bytes, Ordering::Relaxed);
-            resync.sent(bytes);
+            resync.record_sent(bytes);
         }
         let Some(connection) = connections.get_mut(id) else { return };
         if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
@@ -442,7 +446,7 @@ impl Links {
             .then(|| wire::decode(&frame.body, copied_if_small(&frame.payload), &mut connection.trees));
         let mut message = match decoded {
             Some(Ok(message))
-                if message.from == member && wire::payloads(&message).into_iter().all(Payload::is_sound) =>
+                if message.from == member && wire::payloads(&message).into_iter().all(Payload::checksums_match) =>
             {
                 message
             }
@@ -498,11 +502,13 @@ impl Links {
 /// Withdraws the queued join proposals for a disconnected joiner. Writes wait for a joiner once its join is
 /// proposed (S3), and proposals are batched before they are sent.
 fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
-    let fills = |slot: &Slot| slot.core.status().joining.is_some_and(|(member, _)| member == joiner);
-    if pgs.slots().any(fills) {
+    let fills = |replica: &LocalReplica| replica.core.status().joining.is_some_and(|(member, _)| member == joiner);
+    if pgs.replicas().any(fills) {
         let (reports, device) = (env.reports.clone(), env.own.device);
         // Queued after the proposals that it withdraws.
-        tokio::task::spawn_local(async move { drop(reports.send(Report::JoinerGone { device, joiner }).await) });
+        tokio::task::spawn_local(
+            async move { drop(reports.send(Report::JoinerDisconnected { device, joiner }).await) },
+        );
     }
 }
 
@@ -522,15 +528,15 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_welcome_in_the_life_that_is_known_or_a_later_one() {
+    fn a_peer_is_accepted_in_its_known_incarnation_or_a_later_one() {
         let known = Some((SdsId(3), Incarnation(5)));
-        assert!(is_welcome(member(3, 5), known, None).is_ok());
-        assert!(is_welcome(member(3, 6), known, Some(member(3, 5))).is_ok(), "the map may be behind");
-        assert!(is_welcome(member(3, 5), known, Some(member(3, 5))).is_ok(), "its link broke");
-        assert!(is_welcome(member(3, 4), known, None).is_err(), "it is over");
-        assert!(is_welcome(member(3, 5), known, Some(member(3, 6))).is_err(), "a later one is here");
-        assert!(is_welcome(member(3, 5), Some((SdsId(4), Incarnation(5))), None).is_err(), "of another server");
-        assert!(is_welcome(member(3, 5), None, None).is_err(), "nobody knows it");
+        assert!(check_incarnation(member(3, 5), known, None).is_ok());
+        assert!(check_incarnation(member(3, 6), known, Some(member(3, 5))).is_ok(), "the map may be behind");
+        assert!(check_incarnation(member(3, 5), known, Some(member(3, 5))).is_ok(), "its link broke");
+        assert!(check_incarnation(member(3, 4), known, None).is_err(), "it is over");
+        assert!(check_incarnation(member(3, 5), known, Some(member(3, 6))).is_err(), "a later one is here");
+        assert!(check_incarnation(member(3, 5), Some((SdsId(4), Incarnation(5))), None).is_err(), "of another server");
+        assert!(check_incarnation(member(3, 5), None, None).is_err(), "nobody knows it");
     }
 
     fn map() -> ClusterMap {
@@ -571,7 +577,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_older_life_of_a_peer_never_takes_the_link_of_the_newer() {
+    async fn an_older_incarnation_never_replaces_the_link_of_a_newer_one() {
         let (device, _reports) = testing::device();
         assert!(connect(&device, member(3, 5)).await.is_none(), "there is no map yet");
         device.send(Command::Map(Arc::new(map()))).await;
@@ -581,7 +587,7 @@ mod tests {
         assert!(connect(&device, member(3, 5)).await.is_none(), "older than the one that is linked");
         let _again = connect(&device, member(3, 6)).await.expect("the same life dials again");
         // Only this connection replaces the existing link.
-        let ended = tokio::time::timeout(GREETING_TIMEOUT * 15, present.next()).await.expect("it is closed");
+        let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT * 15, present.next()).await.expect("it is closed");
         assert!(!matches!(ended, Ok(Some(_))));
         device.stop().await;
     }

@@ -14,18 +14,18 @@ use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ClusterGeneration, PgId};
 use tokio::sync::mpsc;
 
-use super::{env::Env, known_trees::KnownTrees};
+use super::{env::Env, known_trees::PersistedTrees};
 use crate::{
     payload::Payload,
     replication::Event,
-    store::{MetaError, RememberedConfig, Sorting, Store},
+    store::{MetaError, PersistedConfig, PoolPgCount, Store},
 };
 
 /// The configuration events and rows collected from one map.
 #[derive(Debug, Default)]
-pub(super) struct Coming {
+pub(super) struct StagedConfigs {
     events: Vec<(PgId, Event<Payload>)>,
-    to_remember: Vec<(PgId, RememberedConfig)>,
+    to_persist: Vec<(PgId, PersistedConfig)>,
 }
 
 /// The events and the map that take effect when a commit completes.
@@ -38,46 +38,46 @@ pub(super) struct ConfigUpdate {
 
 /// The PG configurations that this device has persisted or is persisting.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct PersistedConfigs {
     /// The newest configuration of each PG that was seen in this incarnation or persisted by an earlier one.
-    known: HashMap<PgId, RememberedConfig>,
+    known: HashMap<PgId, PersistedConfig>,
     /// The PGs whose configuration row is on disk or being written.
     rows: HashSet<PgId>,
-    known_trees: KnownTrees,
-    coming: Coming,
+    trees: PersistedTrees,
+    staged: StagedConfigs,
     /// Events waiting for their commit, oldest first.
-    waiting: VecDeque<ConfigUpdate>,
+    uncommitted: VecDeque<ConfigUpdate>,
     /// One message for each map in `waiting`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
 }
 
-impl Memory {
+impl PersistedConfigs {
     pub(super) fn new(
-        known: Vec<(PgId, RememberedConfig)>,
-        known_trees: KnownTrees,
+        known: Vec<(PgId, PersistedConfig)>,
+        trees: PersistedTrees,
     ) -> (Self, mpsc::UnboundedReceiver<Result<(), MetaError>>) {
         let (done, receiver) = mpsc::unbounded_channel();
-        let known: HashMap<PgId, RememberedConfig> = known.into_iter().collect();
+        let known: HashMap<PgId, PersistedConfig> = known.into_iter().collect();
         let rows = known.keys().copied().collect();
-        (Self { known, rows, known_trees, coming: Coming::default(), waiting: VecDeque::new(), done }, receiver)
+        (Self { known, rows, trees, staged: StagedConfigs::default(), uncommitted: VecDeque::new(), done }, receiver)
     }
 
     /// Returns whether this device has acted in a newer configuration, possibly in an earlier incarnation. A map from a
     /// lagging MDM must not roll that back.
-    pub(super) fn knows_newer(&self, pg: PgId, config: &RememberedConfig) -> bool {
+    pub(super) fn has_newer(&self, pg: PgId, config: &PersistedConfig) -> bool {
         self.known.get(&pg).is_some_and(|known| known.order() > config.order())
     }
 
     /// Queues a configuration event for a replication core, and `known` for persisting. `known` is `None` if nothing is
     /// to be persisted, as when the configuration names another incarnation of this device (S2).
-    pub(super) fn comes(&mut self, pg: PgId, event: Event<Payload>, known: Option<RememberedConfig>) {
-        self.coming.events.push((pg, event));
-        let is_news = |known: &RememberedConfig| self.known.get(&pg) != Some(known) || !self.rows.contains(&pg);
-        if let Some(known) = known.filter(is_news) {
-            debug_assert!(!self.knows_newer(pg, &known), "an older configuration never replaces a newer one");
+    pub(super) fn stage(&mut self, pg: PgId, event: Event<Payload>, known: Option<PersistedConfig>) {
+        self.staged.events.push((pg, event));
+        let is_changed = |known: &PersistedConfig| self.known.get(&pg) != Some(known) || !self.rows.contains(&pg);
+        if let Some(known) = known.filter(is_changed) {
+            debug_assert!(!self.has_newer(pg, &known), "an older configuration never replaces a newer one");
             self.known.insert(pg, known.clone());
             self.rows.insert(pg);
-            self.coming.to_remember.push((pg, known));
+            self.staged.to_persist.push((pg, known));
         }
     }
 
@@ -87,17 +87,17 @@ impl Memory {
     }
 
     /// Discards the events whose commits are still in flight, because every PG has a newer configuration.
-    pub(super) fn withdraw(&mut self) {
-        self.waiting.iter_mut().for_each(|waiting| *waiting = ConfigUpdate::default());
+    pub(super) fn discard_uncommitted(&mut self) {
+        self.uncommitted.iter_mut().for_each(|waiting| *waiting = ConfigUpdate::default());
     }
 
     /// Returns the newest known configuration of a PG.
-    pub(super) fn known(&self, pg: PgId) -> Option<&RememberedConfig> {
+    pub(super) fn known(&self, pg: PgId) -> Option<&PersistedConfig> {
         self.known.get(&pg)
     }
 
     /// Records rows that the caller has already persisted.
-    pub(super) fn adopt(&mut self, rows: Vec<(PgId, RememberedConfig)>) {
+    pub(super) fn add_persisted_rows(&mut self, rows: Vec<(PgId, PersistedConfig)>) {
         self.rows.extend(rows.iter().map(|(pg, _)| *pg));
         self.known.extend(rows);
     }
@@ -107,7 +107,7 @@ impl Memory {
     }
 
     /// Records that the PG's row is being deleted. The configuration still blocks older ones in this incarnation.
-    pub(super) fn forget(&mut self, pg: PgId) {
+    pub(super) fn remove_row(&mut self, pg: PgId) {
         self.rows.remove(&pg);
     }
 
@@ -119,35 +119,35 @@ impl Memory {
         store: &mut Store,
         map: Option<Arc<ClusterMap>>,
     ) -> Option<ConfigUpdate> {
-        let Coming { events, to_remember } = std::mem::take(&mut self.coming);
-        let trees = map.as_ref().map(|map| self.known_trees.follow(map, env.own.device)).unwrap_or_default();
-        if to_remember.is_empty() && trees.is_empty() && self.waiting.is_empty() {
+        let StagedConfigs { events, to_persist } = std::mem::take(&mut self.staged);
+        let trees = map.as_ref().map(|map| self.trees.apply_map(map, env.own.device)).unwrap_or_default();
+        if to_persist.is_empty() && trees.is_empty() && self.uncommitted.is_empty() {
             return Some(ConfigUpdate { events, map });
         }
-        self.waiting.push_back(ConfigUpdate { events, map });
+        self.uncommitted.push_back(ConfigUpdate { events, map });
         let done = self.done.clone();
         // The receiver is gone if the event loop has ended.
-        store.remember_with_trees(&to_remember, &trees, Box::new(move |result| drop(done.send(result))));
+        store.persist_configs_and_trees(&to_persist, &trees, Box::new(move |result| drop(done.send(result))));
         None
     }
 
     /// Handles the completion of the oldest commit. Returns the update to apply.
     pub(super) fn on_persisted(&mut self, store: &mut Store, result: Result<(), MetaError>) -> Option<ConfigUpdate> {
-        let waiting = self.waiting.pop_front().unwrap_or_default();
+        let waiting = self.uncommitted.pop_front().unwrap_or_default();
         match result {
             Ok(()) => Some(waiting),
             // The replication cores stay in their current epochs, and the device goes out of service (I8).
             Err(error) => {
-                store.could_not_remember(error);
+                store.on_persist_failed(error);
                 None
             }
         }
     }
 
     /// Returns configuration rows for the new child PGs, copied from their parents.
-    pub(super) fn child_rows(&self, into: Sorting, from: u32) -> Vec<(PgId, RememberedConfig)> {
-        let wholes = self.rows().filter_map(|(pg, _)| Some((pg, self.known(pg)?)));
-        let halves = wholes.flat_map(|(pg, known)| into.halves(pg, from).map(move |half| (half, known.clone())));
-        halves.filter(|(half, _)| self.known(*half).is_none()).collect()
+    pub(super) fn child_rows(&self, into: PoolPgCount, from: u32) -> Vec<(PgId, PersistedConfig)> {
+        let parents = self.rows().filter_map(|(pg, _)| Some((pg, self.known(pg)?)));
+        let children = parents.flat_map(|(pg, known)| into.children(pg, from).map(move |half| (half, known.clone())));
+        children.filter(|(half, _)| self.known(*half).is_none()).collect()
     }
 }

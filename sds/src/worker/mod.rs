@@ -6,9 +6,9 @@
 //!
 //! Each concern is a component with private state:
 //! - client IO: `ClientIo` (sessions) and `Requests`;
-//! - peers: `Links`, `Renewal` and `Deaths`;
-//! - snapshots: `Heads`, `Barriers` and `Merging`;
-//! - garbage collection: `Orphans` and `Departed`;
+//! - peers: `Links`, `LeaseRenewal` and `DeadPeerDetector`;
+//! - snapshots: `HeadLayers`, `Barriers` and `Merging`;
+//! - garbage collection: `DeletedVolumeGc` and `Departed`;
 //! - `Memory`, `Resync`, `Scrub`, `PgSplit`, `Moves` and `Census`.
 //!
 //! `StoreWriter`, `DiskReader` and `Placement` only borrow. A method's parameters name everything else that it may

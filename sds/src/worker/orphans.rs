@@ -8,7 +8,7 @@
 //! A tree found by the periodic scan is purged once maps have shown it as deleted for a minute ([`GRACE`]). In a
 //! cluster that was ever restored the delay is a day ([`GRACE_AFTER_RESTORE`]), because an operator may notice late
 //! that the wrong backup was restored. Nothing is purged during a restore (S19). Trees that the map neither contains
-//! nor marks deleted are kept and reported ([`Orphans::keeps`]).
+//! nor marks deleted are kept and reported ([`DeletedVolumeGc::unknown_volumes_warning`]).
 //!
 //! Space is freed in small batches ([`PURGE_BATCH`]), so that IO is not delayed.
 
@@ -23,7 +23,7 @@ use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
 /// The generation of a cluster that was never restored.
 const FIRST_GENERATION: ClusterGeneration = ClusterGeneration(1);
 /// Interval between scans of the store's trees.
-pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(10);
+pub(super) const GC_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long maps must show a tree as deleted before it is purged. Gives an operator time to notice a mistake.
 const GRACE: Duration = Duration::from_secs(60);
 /// The grace period in a cluster that was ever restored.
@@ -33,16 +33,16 @@ pub(super) const PURGE_BATCH: usize = 64;
 
 /// The trees of deleted volumes that are waiting to be purged.
 #[derive(Debug, Default)]
-pub(super) struct Orphans {
+pub(super) struct DeletedVolumeGc {
     deleted_since: HashMap<VtreeId, MonotonicTime>,
-    doomed: BTreeSet<VtreeId>,
+    to_purge: BTreeSet<VtreeId>,
     unaccounted: usize,
 }
 
-impl Orphans {
+impl DeletedVolumeGc {
     /// Scans the store's trees (`held`) and schedules the purge of those that have been deleted for the grace period.
-    pub(super) fn sweep(&mut self, now: MonotonicTime, map: &ClusterMap, held: &[VtreeId]) {
-        if !trusts(map) {
+    pub(super) fn scan(&mut self, now: MonotonicTime, map: &ClusterMap, held: &[VtreeId]) {
+        if !is_map_trusted(map) {
             return;
         }
         let filling = map.moves().map(|(_, moving)| moving.to_tree);
@@ -55,13 +55,13 @@ impl Orphans {
         for tree in deleted {
             let since = *self.deleted_since.entry(tree).or_insert(now);
             if now.since(since) >= grace(map) {
-                self.doomed.insert(tree);
+                self.to_purge.insert(tree);
             }
         }
     }
 
     /// Returns a warning for the operator if the last scan found trees that the map neither contains nor marks deleted.
-    pub(super) fn keeps(&self) -> Option<String> {
+    pub(super) fn unknown_volumes_warning(&self) -> Option<String> {
         let volumes = match self.unaccounted {
             0 => return None,
             1 => "1 volume".to_owned(),
@@ -76,28 +76,28 @@ impl Orphans {
 
     /// Schedules a tree for purging at once because one of its volumes was just deleted. The tree is kept if it has
     /// other volumes.
-    pub(super) fn doom(&mut self, tree: VtreeId) {
-        self.doomed.insert(tree);
+    pub(super) fn schedule_purge(&mut self, tree: VtreeId) {
+        self.to_purge.insert(tree);
     }
 
     /// Returns a tree to purge, after checking again that no volume in the map uses it.
-    pub(super) fn next(&mut self, map: &ClusterMap) -> Option<VtreeId> {
-        if !trusts(map) {
-            self.doomed.clear();
+    pub(super) fn next_to_purge(&mut self, map: &ClusterMap) -> Option<VtreeId> {
+        if !is_map_trusted(map) {
+            self.to_purge.clear();
         }
-        self.doomed.retain(|tree| map.volumes.values().all(|volume| volume.vtree != *tree));
-        self.doomed.first().copied()
+        self.to_purge.retain(|tree| map.volumes.values().all(|volume| volume.vtree != *tree));
+        self.to_purge.first().copied()
     }
 
     /// Records that a tree is completely purged.
-    pub(super) fn purged(&mut self, tree: VtreeId) {
-        self.doomed.remove(&tree);
+    pub(super) fn mark_purged(&mut self, tree: VtreeId) {
+        self.to_purge.remove(&tree);
         self.deleted_since.remove(&tree);
     }
 }
 
 /// Returns whether deletions may be based on `map`: it has been received, and no restore is in progress.
-pub(super) fn trusts(map: &ClusterMap) -> bool {
+pub(super) fn is_map_trusted(map: &ClusterMap) -> bool {
     map.revision != Revision(0) && !map.recovering
 }
 
@@ -132,9 +132,10 @@ mod tests {
 
     /// Scans against one map for two days. Returns the tree to purge and the number of unaccounted trees that are kept.
     fn purged(map: &ClusterMap, held: &[u64]) -> (Option<u64>, usize) {
-        let (mut orphans, held) = (Orphans::default(), held.iter().copied().map(VtreeId).collect::<Vec<_>>());
-        (0..48).for_each(|hour| orphans.sweep(at(hour * 3_600), map, &held));
-        (orphans.next(map).map(|tree| tree.0), orphans.unaccounted)
+        let (mut deleted_volumes, held) =
+            (DeletedVolumeGc::default(), held.iter().copied().map(VtreeId).collect::<Vec<_>>());
+        (0..48).for_each(|hour| deleted_volumes.scan(at(hour * 3_600), map, &held));
+        (deleted_volumes.next_to_purge(map).map(|tree| tree.0), deleted_volumes.unaccounted)
     }
 
     #[test]
@@ -150,31 +151,31 @@ mod tests {
     #[test]
     fn in_a_restored_cluster_deleted_volumes_stay_for_a_day() {
         let restored = map(2, Some(7), &[5]);
-        let mut orphans = Orphans::default();
-        orphans.sweep(at(0), &restored, &[VtreeId(7)]);
-        orphans.sweep(at(3_600), &restored, &[VtreeId(7)]);
-        assert_eq!(orphans.next(&restored), None);
-        orphans.sweep(at(24 * 3_600), &restored, &[VtreeId(7)]);
-        assert_eq!(orphans.next(&restored), Some(VtreeId(7)));
+        let mut deleted_volumes = DeletedVolumeGc::default();
+        deleted_volumes.scan(at(0), &restored, &[VtreeId(7)]);
+        deleted_volumes.scan(at(3_600), &restored, &[VtreeId(7)]);
+        assert_eq!(deleted_volumes.next_to_purge(&restored), None);
+        deleted_volumes.scan(at(24 * 3_600), &restored, &[VtreeId(7)]);
+        assert_eq!(deleted_volumes.next_to_purge(&restored), Some(VtreeId(7)));
     }
 
     #[test]
-    fn a_tree_that_is_back_or_a_recovery_stops_it() {
-        let mut orphans = Orphans::default();
+    fn a_tree_that_reappears_or_a_restore_cancels_the_purge() {
+        let mut deleted_volumes = DeletedVolumeGc::default();
         let lacks = map(1, Some(7), &[5]);
-        orphans.sweep(at(0), &lacks, &[VtreeId(7)]);
-        orphans.sweep(at(59), &lacks, &[VtreeId(7)]);
-        assert_eq!(orphans.next(&lacks), None, "not yet");
-        orphans.sweep(at(60), &lacks, &[VtreeId(7)]);
-        assert_eq!(orphans.next(&map(1, Some(7), &[5, 7])), None);
-        orphans.sweep(at(61), &lacks, &[VtreeId(7)]);
-        assert_eq!(orphans.next(&lacks), Some(VtreeId(7)));
+        deleted_volumes.scan(at(0), &lacks, &[VtreeId(7)]);
+        deleted_volumes.scan(at(59), &lacks, &[VtreeId(7)]);
+        assert_eq!(deleted_volumes.next_to_purge(&lacks), None, "not yet");
+        deleted_volumes.scan(at(60), &lacks, &[VtreeId(7)]);
+        assert_eq!(deleted_volumes.next_to_purge(&map(1, Some(7), &[5, 7])), None);
+        deleted_volumes.scan(at(61), &lacks, &[VtreeId(7)]);
+        assert_eq!(deleted_volumes.next_to_purge(&lacks), Some(VtreeId(7)));
         let restored = ClusterMap { recovering: true, ..map(2, Some(7), &[5]) };
-        assert_eq!(orphans.next(&restored), None);
-        orphans.purged(VtreeId(7));
-        assert_eq!(orphans.next(&lacks), None);
-        orphans.doom(VtreeId(5));
-        orphans.doom(VtreeId(6));
-        assert_eq!(orphans.next(&lacks), Some(VtreeId(6)), "another volume of tree 5 lives");
+        assert_eq!(deleted_volumes.next_to_purge(&restored), None);
+        deleted_volumes.mark_purged(VtreeId(7));
+        assert_eq!(deleted_volumes.next_to_purge(&lacks), None);
+        deleted_volumes.schedule_purge(VtreeId(5));
+        deleted_volumes.schedule_purge(VtreeId(6));
+        assert_eq!(deleted_volumes.next_to_purge(&lacks), Some(VtreeId(6)), "another volume of tree 5 lives");
     }
 }

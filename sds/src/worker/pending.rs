@@ -8,13 +8,13 @@ use pflex_proto::ids::{ChunkId, PgId, Revision, SdcId, VolumeId};
 
 use super::spans::RequestSpan;
 use crate::{
-    admission::{Authority, ConnectionId},
+    admission::{Authorization, ConnectionId},
     replication::{Extent, RequestId},
 };
 
 /// The kind of a client request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Asks {
+pub(super) enum RequestKind {
     /// Reads data.
     Read,
     /// Asks which blocks have data. The replication core treats it as a read of the same range, under the same rules
@@ -30,33 +30,33 @@ pub(super) enum Asks {
 
 /// An admitted request that has not been answered yet.
 #[derive(Clone, Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     pub(super) connection: ConnectionId,
     /// The request id in the frame header, which the reply echoes.
-    pub(super) frame_request: u64,
+    pub(super) frame_request_id: u64,
     pub(super) sdc: SdcId,
     pub(super) volume: VolumeId,
     pub(super) pg: PgId,
     pub(super) extent: Extent,
-    pub(super) asks: Asks,
-    pub(super) since: MonotonicTime,
+    pub(super) kind: RequestKind,
+    pub(super) admitted_at: MonotonicTime,
     /// The chunk that the write may create, for which space is reserved on this device (S4).
-    pub(super) creates: Option<ChunkId>,
+    pub(super) reserved_chunk: Option<ChunkId>,
     /// Checked again when a read's data arrives, and while a write waits to be ordered (S20). `None` for a volume
     /// move's write.
-    pub(super) authority: Option<Authority>,
+    pub(super) authorization: Option<Authorization>,
     /// The write was cancelled because its layer was closed, not because of its session (L6).
-    pub(super) called_back: bool,
+    pub(super) recalled: bool,
     pub(super) span: RequestSpan,
 }
 
 /// The table of pending requests.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
-    open: HashMap<RequestId, Pending>,
+    open: HashMap<RequestId, PendingRequest>,
     last: RequestId,
     /// The number of pending requests that share each chunk's space reservation.
-    creating: HashMap<(PgId, ChunkId), usize>,
+    reservation_users: HashMap<(PgId, ChunkId), usize>,
     /// For each map that revoked open requests: the revision of the previous map, and those requests. Maps skip
     /// revisions, and the revocation may be any of the skipped ones.
     drains: VecDeque<(Revision, HashSet<RequestId>)>,
@@ -64,10 +64,10 @@ pub(super) struct PendingRequests {
 }
 
 impl PendingRequests {
-    pub(super) fn add(&mut self, request: Pending) -> RequestId {
+    pub(super) fn add(&mut self, request: PendingRequest) -> RequestId {
         self.last.0 += 1;
-        if let Some(chunk) = request.creates {
-            *self.creating.entry((request.pg, chunk)).or_default() += 1;
+        if let Some(chunk) = request.reserved_chunk {
+            *self.reservation_users.entry((request.pg, chunk)).or_default() += 1;
         }
         self.open.insert(self.last, request);
         self.last
@@ -80,39 +80,39 @@ impl PendingRequests {
     }
 
     /// Records that space for `chunk` is reserved for a pending request (S4).
-    pub(super) fn set_creates(&mut self, id: RequestId, chunk: ChunkId) {
+    pub(super) fn set_reserved_chunk(&mut self, id: RequestId, chunk: ChunkId) {
         if let Some(request) = self.open.get_mut(&id) {
-            request.creates = Some(chunk);
-            *self.creating.entry((request.pg, chunk)).or_default() += 1;
+            request.reserved_chunk = Some(chunk);
+            *self.reservation_users.entry((request.pg, chunk)).or_default() += 1;
         }
     }
 
-    pub(super) fn call_back(&mut self, id: RequestId) {
-        self.open.entry(id).and_modify(|request| request.called_back = true);
+    pub(super) fn mark_recalled(&mut self, id: RequestId) {
+        self.open.entry(id).and_modify(|request| request.recalled = true);
     }
 
-    pub(super) fn remove(&mut self, id: RequestId) -> Option<Pending> {
+    pub(super) fn remove(&mut self, id: RequestId) -> Option<PendingRequest> {
         for (_, waiting) in &mut self.drains {
             waiting.remove(&id);
         }
         let request = self.open.remove(&id)?;
-        if let Some(chunk) = request.creates
-            && let Some(count) = self.creating.get_mut(&(request.pg, chunk))
+        if let Some(chunk) = request.reserved_chunk
+            && let Some(count) = self.reservation_users.get_mut(&(request.pg, chunk))
         {
             *count -= 1;
             if *count == 0 {
-                self.creating.remove(&(request.pg, chunk));
+                self.reservation_users.remove(&(request.pg, chunk));
             }
         }
         Some(request)
     }
 
     /// Returns whether any pending request still needs this chunk's space reservation.
-    pub(super) fn creates(&self, pg: PgId, chunk: ChunkId) -> bool {
-        self.creating.contains_key(&(pg, chunk))
+    pub(super) fn needs_reservation(&self, pg: PgId, chunk: ChunkId) -> bool {
+        self.reservation_users.contains_key(&(pg, chunk))
     }
 
-    pub(super) fn get(&self, id: RequestId) -> Option<&Pending> {
+    pub(super) fn get(&self, id: RequestId) -> Option<&PendingRequest> {
         self.open.get(&id)
     }
 
@@ -121,7 +121,7 @@ impl PendingRequests {
     }
 
     /// Returns the requests that match the predicate `of`, with their PGs.
-    pub(super) fn matching(&self, of: impl Fn(&Pending) -> bool) -> Vec<(RequestId, PgId)> {
+    pub(super) fn matching(&self, of: impl Fn(&PendingRequest) -> bool) -> Vec<(RequestId, PgId)> {
         self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
     }
 
@@ -148,19 +148,19 @@ impl PendingRequests {
 mod tests {
     use super::*;
 
-    fn request(volume: u64) -> Pending {
-        Pending {
+    fn request(volume: u64) -> PendingRequest {
+        PendingRequest {
             connection: ConnectionId(1),
-            frame_request: 1,
+            frame_request_id: 1,
             sdc: SdcId(1),
             volume: VolumeId(volume),
             pg: PgId::default(),
             extent: Extent { offset: 0, length: 1 },
-            asks: Asks::Write,
-            since: MonotonicTime::default(),
-            creates: None,
-            authority: Some(crate::admission::test_authority()),
-            called_back: false,
+            kind: RequestKind::Write,
+            admitted_at: MonotonicTime::default(),
+            reserved_chunk: None,
+            authorization: Some(crate::admission::test_authority()),
+            recalled: false,
             span: RequestSpan::default(),
         }
     }
@@ -191,13 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn space_is_somebodys_until_the_last_request_that_it_was_set_aside_for_is_answered() {
+    fn a_reservation_is_needed_until_its_last_request_is_answered() {
         let (mut pending, pg, chunk) = (PendingRequests::default(), PgId::default(), ChunkId::default());
-        let [first, resent] = [(); 2].map(|()| pending.add(Pending { creates: Some(chunk), ..request(1) }));
+        let [first, resent] =
+            [(); 2].map(|()| pending.add(PendingRequest { reserved_chunk: Some(chunk), ..request(1) }));
         pending.remove(first);
         pending.remove(first);
-        assert!(pending.creates(pg, chunk));
+        assert!(pending.needs_reservation(pg, chunk));
         pending.remove(resent);
-        assert!(!pending.creates(pg, chunk));
+        assert!(!pending.needs_reservation(pg, chunk));
     }
 }

@@ -11,17 +11,17 @@ use pflex_proto::{
     pg::PgConfig,
 };
 
-use super::{links::Links, slot::Slot};
+use super::{links::Links, slot::LocalReplica};
 use crate::{
     payload::Payload,
-    replication::{self, Demand, Effect, Event, Leases, Pg, Recovered, Time, Trees},
-    store::{self, PgReport, Sorting, Store},
+    replication::{self, Effect, Event, Leases, Pg, Recovered, ResyncDemand, Time, Trees},
+    store::{self, PgReport, PoolPgCount, Store},
 };
 
 /// The replication cores of one device, with the state that they share.
 pub(super) struct PgTable {
     own: Member,
-    slots: HashMap<PgId, Slot>,
+    replicas: HashMap<PgId, LocalReplica>,
     /// What the store holds of each PG that has no replication core yet.
     recovered: HashMap<PgId, PgReport>,
     leases: Leases,
@@ -34,7 +34,7 @@ impl PgTable {
     pub(super) fn new(own: Member, opened_at: Time, recovered: Vec<PgReport>) -> Self {
         Self {
             own,
-            slots: HashMap::new(),
+            replicas: HashMap::new(),
             recovered: recovered.into_iter().map(|report| (report.pg, report)).collect(),
             leases: Leases::new(own, opened_at),
             trees: Arc::default(),
@@ -42,28 +42,28 @@ impl PgTable {
         }
     }
 
-    pub(super) fn get(&self, pg: &PgId) -> Option<&Slot> {
-        self.slots.get(pg)
+    pub(super) fn get(&self, pg: &PgId) -> Option<&LocalReplica> {
+        self.replicas.get(pg)
     }
 
-    pub(super) fn get_mut(&mut self, pg: &PgId) -> Option<&mut Slot> {
-        self.slots.get_mut(pg)
+    pub(super) fn get_mut(&mut self, pg: &PgId) -> Option<&mut LocalReplica> {
+        self.replicas.get_mut(pg)
     }
 
     pub(super) fn contains(&self, pg: &PgId) -> bool {
-        self.slots.contains_key(pg)
+        self.replicas.contains_key(pg)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&PgId, &Slot)> {
-        self.slots.iter()
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&PgId, &LocalReplica)> {
+        self.replicas.iter()
     }
 
     pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = &PgId> {
-        self.slots.keys()
+        self.replicas.keys()
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = &Slot> {
-        self.slots.values()
+    pub(super) fn replicas(&self) -> impl Iterator<Item = &LocalReplica> {
+        self.replicas.values()
     }
 
     pub(super) const fn leases(&self) -> &Leases {
@@ -86,26 +86,30 @@ impl PgTable {
 
     /// Returns this device's replica of a PG, creating it on first use: the primary may learn of a configuration before
     /// this device does.
-    pub(super) fn get_or_create(&mut self, links: &Links, pg: PgId) -> &mut Slot {
-        let Self { slots, recovered, leases, own, events, trees, .. } = self;
-        slots.entry(pg).or_insert_with(|| {
+    pub(super) fn get_or_create(&mut self, links: &Links, pg: PgId) -> &mut LocalReplica {
+        let Self { replicas, recovered, leases, own, events, trees, .. } = self;
+        replicas.entry(pg).or_insert_with(|| {
             let recovered = recovered.remove(&pg).map(recovered_state).unwrap_or_default();
             if !trees.is_empty() {
                 events.push_back((pg, Event::Trees(Arc::clone(trees))));
             }
             events.extend(links.connected().map(|member| (pg, Event::<Payload>::PeerConnected(member))));
-            Slot::new(Pg::new(pg, *own, recovered, leases))
+            LocalReplica::new(Pg::new(pg, *own, recovered, leases))
         })
     }
 
     /// Returns the newest known configuration of a PG.
     pub(super) fn newest_config<'a>(&'a self, map: &'a ClusterMap, pg: PgId) -> Option<&'a Arc<PgConfig>> {
-        let applied = self.slots.get(&pg).and_then(|slot| slot.config.as_ref());
+        let applied = self.replicas.get(&pg).and_then(|replica| replica.config.as_ref());
         applied.into_iter().chain(map.pgs.get(&pg)).max_by_key(|config| config.epoch)
     }
 
     pub(super) fn volatility(&self, pg: PgId) -> VolatilityId {
-        self.slots.get(&pg).and_then(|slot| slot.core.config()).map(|config| config.volatility).unwrap_or_default()
+        self.replicas
+            .get(&pg)
+            .and_then(|replica| replica.core.config())
+            .map(|config| config.volatility)
+            .unwrap_or_default()
     }
 
     /// Queues an event for a PG's replication core. It is dropped if the PG has no core when its turn comes.
@@ -124,7 +128,7 @@ impl PgTable {
 
     /// Queues an event for every replication core.
     pub(super) fn broadcast(&mut self, event: impl Fn() -> Event<Payload>) {
-        let events = self.slots.keys().map(|pg| (*pg, event()));
+        let events = self.replicas.keys().map(|pg| (*pg, event()));
         self.events.extend(events);
     }
 
@@ -134,12 +138,12 @@ impl PgTable {
         &mut self,
         clock: impl Fn() -> Time,
         effects: &mut Vec<Effect<Payload>>,
-    ) -> Option<(PgId, Demand)> {
+    ) -> Option<(PgId, ResyncDemand)> {
         loop {
             let (pg, event) = self.events.pop_front()?;
-            let Some(slot) = self.slots.get_mut(&pg) else { continue };
-            slot.core.handle(clock(), &self.leases, event, effects);
-            return Some((pg, slot.core.demand()));
+            let Some(replica) = self.replicas.get_mut(&pg) else { continue };
+            replica.core.handle(clock(), &self.leases, event, effects);
+            return Some((pg, replica.core.resync_demand()));
         }
     }
 
@@ -148,18 +152,18 @@ impl PgTable {
         match durable {
             Ok(durable) => {
                 for store::Durable { pg, through } in durable {
-                    let Some(slot) = self.slots.get_mut(&pg) else { continue };
-                    if let Some(through) = slot.durable(through) {
-                        slot.journal.durable(through, self.own.device, pg);
+                    let Some(replica) = self.replicas.get_mut(&pg) else { continue };
+                    if let Some(through) = replica.mark_durable(through) {
+                        replica.journal.durable(through, self.own.device, pg);
                         self.events.push_back((pg, Event::Durable { through }));
                     }
                 }
             }
             Err(poison) => {
                 tracing::error!(device = %self.own.device, error = &poison as &dyn std::error::Error, "device out of service");
-                for (pg, slot) in &mut self.slots {
-                    slot.journal.fail(self.own.device, *pg);
-                    self.events.push_back((*pg, Event::StoreFailed { ticket: slot.fail(), no_space: false }));
+                for (pg, replica) in &mut self.replicas {
+                    replica.journal.fail(self.own.device, *pg);
+                    self.events.push_back((*pg, Event::StoreFailed { ticket: replica.fail(), no_space: false }));
                 }
             }
         }
@@ -168,14 +172,14 @@ impl PgTable {
     /// Reports tickets that are already durable. A no-op change is durable with its predecessor, which may have
     /// completed already.
     pub(super) fn report_durable(&mut self, pg: PgId) {
-        let reached = self.slots.get_mut(&pg).and_then(|slot| slot.durable(slot.durable));
+        let reached = self.replicas.get_mut(&pg).and_then(|replica| replica.mark_durable(replica.durable));
         self.events.extend(reached.map(|through| (pg, Event::Durable { through })));
     }
 
     /// Drops the operation ids of the matching clients in every core.
     pub(super) fn forget_clients(&mut self, is_deleted: impl Fn(VolumeId) -> bool) {
-        for slot in self.slots.values_mut() {
-            slot.core.forget_clients(|client| is_deleted(client.volume));
+        for replica in self.replicas.values_mut() {
+            replica.core.forget_clients(|client| is_deleted(client.volume));
         }
     }
 
@@ -197,28 +201,28 @@ impl PgTable {
     }
 
     /// Ends a PG's role for a PG split. Returns its resync demand.
-    pub(super) fn pause(&mut self, pg: PgId, now: Time, effects: &mut Vec<Effect<Payload>>) -> Option<Demand> {
-        let slot = self.slots.get_mut(&pg)?;
-        slot.config = None;
-        slot.core.pause(now, &self.leases, effects);
-        Some(slot.core.demand())
+    pub(super) fn pause(&mut self, pg: PgId, now: Time, effects: &mut Vec<Effect<Payload>>) -> Option<ResyncDemand> {
+        let replica = self.replicas.get_mut(&pg)?;
+        replica.config = None;
+        replica.core.pause(now, &self.leases, effects);
+        Some(replica.core.resync_demand())
     }
 
     /// Creates PG `child` with the state that it inherits from `pg`. The store has been split already.
-    pub(super) fn split_off(&mut self, store: &Store, links: &Links, pg: PgId, child: PgId, into: Sorting) {
+    pub(super) fn split_off(&mut self, store: &Store, links: &Links, pg: PgId, child: PgId, into: PoolPgCount) {
         // The child's slot may exist already, created by a message from a primary that split earlier.
-        let earlier = self.slots.remove(&child);
-        let split_off = self.slots.get_mut(&pg).map(|parent| {
-            let core = parent.core.split_off(child, |chunk| into.group_of(pg, chunk) == child);
-            parent.half(core)
+        let earlier = self.replicas.remove(&child);
+        let split_off = self.replicas.get_mut(&pg).map(|parent| {
+            let core = parent.core.split_off(child, |chunk| into.pg_of(pg, chunk) == child);
+            parent.child(core)
         });
-        if let Some(slot) = split_off {
-            self.slots.insert(child, slot);
+        if let Some(replica) = split_off {
+            self.replicas.insert(child, replica);
         } else if let Some(report) = store.report(child) {
             self.recovered.insert(child, report);
         }
-        if let Some(Slot { core, .. }) = earlier {
-            self.get_or_create(links, child).core.hears(core);
+        if let Some(LocalReplica { core, .. }) = earlier {
+            self.get_or_create(links, child).core.adopt_early_message(core);
         }
     }
 
@@ -235,10 +239,10 @@ impl PgTable {
 
 #[cfg(test)]
 impl std::ops::Index<&PgId> for PgTable {
-    type Output = Slot;
+    type Output = LocalReplica;
 
-    fn index(&self, pg: &PgId) -> &Slot {
-        &self.slots[pg]
+    fn index(&self, pg: &PgId) -> &LocalReplica {
+        &self.replicas[pg]
     }
 }
 
@@ -252,5 +256,10 @@ fn recovered_state(report: store::PgReport) -> Recovered {
     });
     let low_waters = report.operations.low_waters.into_iter().map(|(key, low)| (client(key), low)).collect();
     let operations = replication::OperationSnapshot { entries: entries.collect(), low_waters };
-    Recovered { highest: report.highest.sequence, watermark: report.watermark, lineage: report.volatility, operations }
+    Recovered {
+        highest: report.highest.sequence,
+        watermark: report.watermark,
+        mark_volatility: report.volatility,
+        operations,
+    }
 }

@@ -8,24 +8,26 @@ use pflex_proto::{
     pg::PgConfig,
 };
 
-use super::{departed::Departed, env::Env, links::Links, memory::Memory, moves::Moves, pg_table::PgTable};
+use super::{
+    departed::StaleReplicaGc, env::Env, links::Links, memory::PersistedConfigs, moves::VolumeMoves, pg_table::PgTable,
+};
 use crate::{
     replication::{self, Event},
-    store::RememberedConfig,
+    store::PersistedConfig,
 };
 
 /// Turns PG configurations into events for the replication cores, which get them once they are persisted. Borrowed for
 /// one map or one configuration.
-pub(super) struct Placement<'a> {
+pub(super) struct ConfigStager<'a> {
     pub(super) env: &'a Env,
     pub(super) links: &'a Links,
     pub(super) pgs: &'a mut PgTable,
-    pub(super) memory: &'a mut Memory,
-    pub(super) departed: &'a mut Departed,
-    pub(super) moves: &'a mut Moves,
+    pub(super) configs: &'a mut PersistedConfigs,
+    pub(super) stale_replicas: &'a mut StaleReplicaGc,
+    pub(super) moves: &'a mut VolumeMoves,
 }
 
-impl Placement<'_> {
+impl ConfigStager<'_> {
     /// Stages the configurations of all PGs in the map.
     pub(super) fn stage_all(&mut self) {
         for (pg, config) in self.env.map.pgs.iter() {
@@ -37,13 +39,13 @@ impl Placement<'_> {
     pub(super) fn stage(&mut self, pg: PgId, config: &Arc<PgConfig>) {
         let mine = config.replicas.contains(&self.env.own.device) || config.member(self.env.own.device).is_some();
         if mine {
-            self.departed.given(pg);
+            self.stale_replicas.cancel_removal(pg);
         }
-        if self.departed.withholds(pg) && config.member(self.env.own.device).is_some() {
+        if self.stale_replicas.is_partially_deleted(pg) && config.member(self.env.own.device).is_some() {
             tracing::error!(%pg, device = %self.env.own.device, "replica is not serving: the cluster map lists it as in sync, but it is partially deleted");
         }
         // A partially deleted replica takes no part in the PG. This is called again once the deletion is complete.
-        if (mine || self.pgs.contains(&pg)) && !self.departed.withholds(pg) {
+        if (mine || self.pgs.contains(&pg)) && !self.stale_replicas.is_partially_deleted(pg) {
             self.configure(pg, config, mine);
         }
     }
@@ -51,23 +53,23 @@ impl Placement<'_> {
     fn configure(&mut self, pg: PgId, config: &Arc<PgConfig>, mine: bool) {
         let outside = config.replicas.iter().filter(|device| config.member(**device).is_none());
         let joiners: Vec<Member> = outside
-            .filter(|device| self.env.map.device_alive(**device))
+            .filter(|device| self.env.map.is_device_up(**device))
             .filter_map(|device| self.env.member_of(*device))
             .collect();
         let new = self.persisted_part(config);
-        if self.memory.knows_newer(pg, &new) {
+        if self.configs.has_newer(pg, &new) {
             return;
         }
-        let slot = self.pgs.get_or_create(self.links, pg);
-        let known = slot.config.as_ref().map(|known| known.epoch);
+        let replica = self.pgs.get_or_create(self.links, pg);
+        let known = replica.config.as_ref().map(|known| known.epoch);
         // The map's epoch can be older if the MDM's reply to a proposal arrived first.
-        if known > Some(config.epoch) || (known == Some(config.epoch) && slot.joiners == joiners) {
+        if known > Some(config.epoch) || (known == Some(config.epoch) && replica.joiners == joiners) {
             return;
         }
-        slot.config = Some(Arc::clone(config));
-        slot.joiners.clone_from(&joiners);
+        replica.config = Some(Arc::clone(config));
+        replica.joiners.clone_from(&joiners);
         if config.primary != Some(self.env.own.device) {
-            self.moves.lead_lost(pg);
+            self.moves.on_primary_lost(pg);
         }
         let writeback = self.env.map.pools.get(&pg.pool).is_some_and(|pool| pool.writeback);
         let config = replication::CoreConfig {
@@ -78,19 +80,19 @@ impl Placement<'_> {
             volatility: config.volatility,
             writeback,
             forced: config.forced,
-            to_activate: config.to_activate,
+            needs_activation: config.to_activate,
         };
         let own = self.env.own;
-        let other_life = new.in_sync.iter().any(|member| member.device == own.device && *member != own);
+        let has_other_incarnation = new.in_sync.iter().any(|member| member.device == own.device && *member != own);
         // While a stale replica exists, keep its row current to show that others are newer. Persist nothing for a PG
         // without a replica here.
-        let remembers = !other_life && (mine || self.memory.has_row(pg));
-        self.memory.comes(pg, Event::Config { config, joiners }, remembers.then_some(new));
+        let persists = !has_other_incarnation && (mine || self.configs.has_row(pg));
+        self.configs.stage(pg, Event::Config { config, joiners }, persists.then_some(new));
     }
 
     /// Returns the part of a configuration that is persisted before it takes effect.
-    fn persisted_part(&self, config: &PgConfig) -> RememberedConfig {
-        RememberedConfig {
+    fn persisted_part(&self, config: &PgConfig) -> PersistedConfig {
+        PersistedConfig {
             generation: self.env.map.generation,
             epoch: config.epoch,
             primary: config.primary,
@@ -124,12 +126,12 @@ pub(super) fn peer_addresses(env: &Env) -> HashMap<DeviceId, (SdsId, Endpoint)> 
 /// directly follow the epoch in which it was proposed; any intervening change, above all a PG split (S25), must come
 /// from the map.
 pub(super) fn may_apply_early(env: &Env, pgs: &PgTable, proposed_in: Epoch, config: &PgConfig) -> bool {
-    let known = pgs.get(&config.pg).and_then(|slot| slot.config.as_ref());
+    let known = pgs.get(&config.pg).and_then(|replica| replica.config.as_ref());
     let follows = known.is_some_and(|known| known.epoch == proposed_in && config.epoch == proposed_in.next());
     // L5: the primary role is gained only through a map, because the volumes' head layers must arrive with it.
     let own = Some(env.own.device);
-    let gains_lead = config.primary == own && known.is_some_and(|known| known.primary != own);
-    follows && !gains_lead && !env.map.recovering
+    let becomes_primary = config.primary == own && known.is_some_and(|known| known.primary != own);
+    follows && !becomes_primary && !env.map.recovering
 }
 
 #[cfg(test)]
@@ -151,7 +153,7 @@ mod tests {
     /// The map is delayed by network trouble, so only the reply to its proposal tells this primary that it may continue
     /// alone.
     #[tokio::test]
-    async fn a_primary_goes_on_with_what_it_proposed_before_the_map_has_it() {
+    async fn a_primary_applies_its_accepted_proposal_before_the_map_has_it() {
         let (device, mut reports) = testing::device();
         let pg = PgId { pool: PoolId(1), index: PgIndex(7) };
         let other = Member { device: DeviceId(2), sds: SdsId(2), incarnation: device.own.incarnation };

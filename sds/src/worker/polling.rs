@@ -9,18 +9,18 @@ use std::{future::pending, mem, time::Duration};
 use pflex_common::{busy_poll::Yields, clock::MonotonicTime};
 
 /// The busy polling state of a data thread.
-pub(super) struct Polling {
+pub(super) struct BusyPoll {
     /// How long to poll after an event; zero disables polling.
-    most: Duration,
+    period: Duration,
     /// An IO event has occurred since the event loop was last idle.
     has_event: bool,
-    looking_since: Option<MonotonicTime>,
+    polling_since: Option<MonotonicTime>,
     yields: Yields,
 }
 
-impl Polling {
-    pub(super) fn new(most: Duration) -> Self {
-        Self { most, has_event: false, looking_since: None, yields: Yields::default() }
+impl BusyPoll {
+    pub(super) fn new(period: Duration) -> Self {
+        Self { period, has_event: false, polling_since: None, yields: Yields::default() }
     }
 
     /// Records an IO event, which restarts the polling period.
@@ -30,19 +30,19 @@ impl Polling {
 
     /// Keeps the idle runtime polling its sockets until the polling period ends. Never returns. Cancel-safe.
     pub(super) async fn keep_awake(&mut self) {
-        while self.looks_again(MonotonicTime::now()) {
+        while self.should_poll(MonotonicTime::now()) {
             // First the connections send what the loop has queued, and the runtime polls the sockets.
             tokio::task::yield_now().await;
-            self.yields.give_way();
+            self.yields.yield_cpu();
         }
         pending().await
     }
 
-    fn looks_again(&mut self, now: MonotonicTime) -> bool {
+    fn should_poll(&mut self, now: MonotonicTime) -> bool {
         if mem::take(&mut self.has_event) {
-            self.looking_since = Some(now);
+            self.polling_since = Some(now);
         }
-        self.looking_since.is_some_and(|since| now.since(since) < self.most) && self.yields.may_yield(now)
+        self.polling_since.is_some_and(|since| now.since(since) < self.period) && self.yields.may_yield(now)
     }
 }
 
@@ -55,12 +55,12 @@ mod tests {
     }
 
     #[test]
-    fn it_looks_only_for_the_set_time_after_an_event() {
-        for (most, expected) in [(100, 100), (0, 0)] {
-            let mut polling = Polling::new(Duration::from_micros(most));
-            assert!(!polling.looks_again(at(0)), "an idle device sleeps");
+    fn polling_lasts_only_for_the_configured_period_after_an_event() {
+        for (period, expected) in [(100, 100), (0, 0)] {
+            let mut polling = BusyPoll::new(Duration::from_micros(period));
+            assert!(!polling.should_poll(at(0)), "an idle device sleeps");
             polling.note_event();
-            assert_eq!((1_000..5_000).filter(|now| polling.looks_again(at(*now))).count(), expected);
+            assert_eq!((1_000..5_000).filter(|now| polling.should_poll(at(*now))).count(), expected);
         }
     }
 }

@@ -6,11 +6,11 @@ use pflex_common::clock::MonotonicTime;
 use pflex_proto::pb::DeviceRates;
 
 /// Number of samples kept.
-const KEPT: usize = 11;
+const MAX_SAMPLES: usize = 11;
 
 /// One sample of the counters.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
+pub(super) struct RateSample {
     pub(super) at: MonotonicTime,
     /// Reads, bytes read, writes, bytes written, resync bytes sent.
     pub(super) counts: [u64; 5],
@@ -19,20 +19,22 @@ pub(super) struct Look {
 /// The most recent samples of one device.
 #[derive(Debug, Default)]
 pub(crate) struct Rates {
-    looks: VecDeque<Look>,
+    samples: VecDeque<RateSample>,
 }
 
 impl Rates {
-    pub(super) fn add(&mut self, look: Look) {
-        if self.looks.len() == KEPT {
-            self.looks.pop_front();
+    pub(super) fn add(&mut self, sample: RateSample) {
+        if self.samples.len() == MAX_SAMPLES {
+            self.samples.pop_front();
         }
-        self.looks.push_back(look);
+        self.samples.push_back(sample);
     }
 
     /// Returns the average rates; all zero until there are two samples.
     pub(crate) fn get(&self) -> DeviceRates {
-        let (Some(first), Some(last)) = (self.looks.front(), self.looks.back()) else { return DeviceRates::default() };
+        let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) else {
+            return DeviceRates::default();
+        };
         let seconds = last.at.since(first.at).as_secs_f64();
         let rate = |which: usize| {
             let grown = last.counts[which].saturating_sub(first.counts[which]) as f64;
@@ -55,13 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_of_the_last_looks_alone() {
+    fn a_rate_covers_only_the_most_recent_samples() {
         let mut rates = Rates::default();
         assert_eq!(rates.get(), DeviceRates::default());
         for second in 0..30_u64 {
             let reads = if second < 15 { 1000 * second } else { 15_000 + 10 * (second - 15) };
             let at = MonotonicTime::from_start(Duration::from_secs(second));
-            rates.add(Look { at, counts: [reads, 4096 * reads, 0, 0, 7 * second] });
+            rates.add(RateSample { at, counts: [reads, 4096 * reads, 0, 0, 7 * second] });
         }
         let rates = rates.get();
         assert_eq!((rates.reads_per_second, rates.read_bytes_per_second), (10.0, 40_960.0));

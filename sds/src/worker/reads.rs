@@ -14,42 +14,42 @@ use pflex_proto::{
 use tokio::sync::mpsc;
 
 use super::{
-    convert::{cut, difference, hull},
+    convert::{differing_range, differing_runs, extract_extent},
     env::Env,
-    heads::Heads,
-    layers::{Search, can_supply, differences, read_layer},
-    pending::Asks,
+    heads::HeadLayers,
+    layers::{BadBlockSearch, can_supply, changed_blocks, read_layer},
+    pending::RequestKind,
     pg_table::PgTable,
 };
 use crate::{
     payload::Payload,
-    replication::{ChunkImage, Event, Extent, LayerBlock, Living, RequestId, Round, Sums, VerifiedChunk},
+    replication::{ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk},
     store::{self, BlockRange, ReadData, ReadError, Store},
 };
 
 /// The channel on which asynchronous reads complete. Unbounded, but has one message per store read in flight, and the
 /// replication cores limit those.
-pub(super) type ReadCompletions = mpsc::UnboundedSender<Fetched>;
+pub(super) type ReadCompletions = mpsc::UnboundedSender<ReadCompletion>;
 
 /// The completion of an asynchronous disk read.
 #[derive(Debug)]
-pub(super) enum Fetched {
+pub(super) enum ReadCompletion {
     /// A store read.
-    Data { pg: PgId, purpose: Purpose, result: Result<ReadData, ReadError> },
+    Data { pg: PgId, purpose: ReadPurpose, result: Result<ReadData, ReadError> },
     /// A finished read whose result is ready as an event for the replication core.
-    Found { pg: PgId, found: Event<Payload> },
+    Event { pg: PgId, found: Event<Payload> },
     /// One layer of a chunk stack has been searched for unreadable blocks.
-    Searched(Box<Search>),
+    LayerSearched(Box<BadBlockSearch>),
     /// A scrub's read of a whole chunk failed, so each block must be read separately.
-    Unsound { pg: PgId, round: Round, chunk: ChunkId },
+    ChunkUnreadable { pg: PgId, round: Round, chunk: ChunkId },
 }
 
 /// What a store read is for.
 #[derive(Debug)]
-pub(super) enum Purpose {
+pub(super) enum ReadPurpose {
     Read { request: RequestId, range: BlockRange, extent: Extent },
     Merge { request: RequestId, range: BlockRange, extent: Extent, data: Payload },
-    Blocks { round: Round, chunk: ChunkId, of: Living, extent: Extent },
+    Blocks { round: Round, chunk: ChunkId, of: LiveLayer, extent: Extent },
     Difference { round: Round, chunk: ChunkId, version: Option<Version>, range: BlockRange, theirs: Vec<u32> },
 }
 
@@ -68,23 +68,25 @@ pub(super) struct DiskReader<'a> {
     pub(super) store: &'a mut Store,
     pub(super) pgs: &'a mut PgTable,
     /// Caches the views of snapshots.
-    pub(super) heads: &'a mut Heads,
+    pub(super) heads: &'a mut HeadLayers,
 }
 
 impl DiskReader<'_> {
-    /// Executes a read of the kind `asks`; `None` for the read of a volume move.
-    pub(super) fn read(&mut self, pg: PgId, read: RangeRead, asks: Option<Asks>) {
+    /// Executes a read of the kind `kind`; `None` for the read of a volume move.
+    pub(super) fn read(&mut self, pg: PgId, read: RangeRead, kind: Option<RequestKind>) {
         let RangeRead { request, chunk, view, extent } = read;
-        let Some(range) = BlockRange::around(extent.offset, extent.length) else {
+        let Some(range) = BlockRange::covering(extent.offset, extent.length) else {
             return self.pgs.push(pg, Event::ReadDone { request, data: None });
         };
-        let written = match (asks, view) {
-            (Some(Asks::Allocation), None) => self.store.written(chunk, range),
-            (Some(Asks::Allocation), Some(view)) => self.store.written_through(&view, chunk, range),
-            (Some(Asks::Changes(since)), view) => differences(self.store, self.heads, chunk, view.as_deref(), since),
-            (Some(Asks::Read | Asks::Write | Asks::Flush) | None, view) => {
+        let written = match (kind, view) {
+            (Some(RequestKind::Allocation), None) => self.store.written(chunk, range),
+            (Some(RequestKind::Allocation), Some(view)) => self.store.written_through(&view, chunk, range),
+            (Some(RequestKind::Changes(since)), view) => {
+                changed_blocks(self.store, self.heads, chunk, view.as_deref(), since)
+            }
+            (Some(RequestKind::Read | RequestKind::Write | RequestKind::Flush) | None, view) => {
                 let read = self.read_through(view.as_deref(), chunk, range);
-                return self.fetch(pg, read, Purpose::Read { request, range, extent });
+                return self.fetch(pg, read, ReadPurpose::Read { request, range, extent });
             }
         };
         let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
@@ -94,10 +96,10 @@ impl DiskReader<'_> {
     /// Reads the blocks around an unaligned write, to merge `data` into them (S15).
     pub(super) fn read_for_merge(&mut self, pg: PgId, read: RangeRead, data: Payload) {
         let RangeRead { request, chunk, view, extent } = read;
-        match BlockRange::around(extent.offset, extent.length) {
+        match BlockRange::covering(extent.offset, extent.length) {
             Some(range) => {
                 let read = self.read_through(view.as_deref(), chunk, range);
-                self.fetch(pg, read, Purpose::Merge { request, range, extent, data });
+                self.fetch(pg, read, ReadPurpose::Merge { request, range, extent, data });
             }
             None => self.pgs.push(pg, Event::Merged { request, merged: None }),
         }
@@ -107,28 +109,28 @@ impl DiskReader<'_> {
     pub(super) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
         let own = self.store.checksums(chunk).map(|sums| sums.blocks).unwrap_or_default();
-        match hull(&own, &theirs) {
+        match differing_range(&own, &theirs) {
             Some(range) => {
                 let read = self.store.read(chunk, range);
-                self.fetch(pg, read, Purpose::Difference { round, chunk, version, range, theirs });
+                self.fetch(pg, read, ReadPurpose::Difference { round, chunk, version, range, theirs });
             }
             None => {
-                let image = Some(ChunkImage { version, tree: None, runs: Vec::new(), more: false });
-                self.pgs.push(pg, Event::DifferenceRead { round, chunk, image });
+                let image = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
+                self.pgs.push(pg, Event::DeltaRead { round, chunk, image });
             }
         }
     }
 
     /// Reads blocks for the repair of another replica.
-    pub(super) fn read_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId, of: Living, extent: Extent) {
+    pub(super) fn read_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId, of: LiveLayer, extent: Extent) {
         let has = can_supply(self.store, self.pgs.trees(), &of, chunk, extent);
         match BlockRange::from_bytes(extent.offset, extent.length).filter(|_| has) {
             Some(range) => {
                 let read = read_layer(self.store, &of, chunk, range);
-                self.fetch(pg, read, Purpose::Blocks { round, chunk, of, extent });
+                self.fetch(pg, read, ReadPurpose::Blocks { round, chunk, of, extent });
             }
             None => {
-                let none = Event::BlocksRead { round, chunk, of, extent, version: None, data: None };
+                let none = Event::BlocksRead { round, chunk, live_layer: of, extent, version: None, data: None };
                 self.pgs.push(pg, none);
             }
         }
@@ -142,14 +144,14 @@ impl DiskReader<'_> {
     }
 
     /// Completes a store read: immediately if the data is in memory or the page cache, otherwise when the disk answers.
-    fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: Purpose) {
+    fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: ReadPurpose) {
         match (&mut read).now_or_never() {
-            Some(result) => self.on_completion(Fetched::Data { pg, purpose, result }),
+            Some(result) => self.on_completion(ReadCompletion::Data { pg, purpose, result }),
             None => {
                 let fetched = self.completions.clone();
                 tokio::task::spawn_local(async move {
                     // The receiver is gone if the event loop has ended.
-                    drop(fetched.send(Fetched::Data { pg, purpose, result: read.await }));
+                    drop(fetched.send(ReadCompletion::Data { pg, purpose, result: read.await }));
                 });
             }
         }
@@ -170,10 +172,10 @@ impl DiskReader<'_> {
                     blocks.push(block);
                 }
             }
-            let blocks = blocks.into_iter().map(LayerBlock::of_base).collect();
+            let blocks = blocks.into_iter().map(LayerBlock::in_base_layer).collect();
             let found = Event::UnreadableFound { round, chunk, version, blocks };
             // The receiver is gone if the event loop has ended.
-            drop(fetched.send(Fetched::Found { pg, found }));
+            drop(fetched.send(ReadCompletion::Event { pg, found }));
         });
     }
 
@@ -187,9 +189,9 @@ impl DiskReader<'_> {
             let fetched_now = match read.await {
                 Ok(_) => {
                     let verified = VerifiedChunk { version, sums, bad: Vec::new() };
-                    Fetched::Found { pg, found: Event::Verified { round, chunk, verified } }
+                    ReadCompletion::Event { pg, found: Event::Verified { round, chunk, verified } }
                 }
-                Err(_) => Fetched::Unsound { pg, round, chunk },
+                Err(_) => ReadCompletion::ChunkUnreadable { pg, round, chunk },
             };
             // The receiver is gone if the event loop has ended.
             drop(fetched.send(fetched_now));
@@ -206,13 +208,13 @@ impl DiskReader<'_> {
             let mut bad = Vec::new();
             for (block, read) in reads {
                 if read.await.is_err() {
-                    bad.push(LayerBlock::of_base(block));
+                    bad.push(LayerBlock::in_base_layer(block));
                 }
             }
             let verified = VerifiedChunk { version, sums, bad };
             let found = Event::Verified { round, chunk, verified };
             // The receiver is gone if the event loop has ended.
-            drop(fetched.send(Fetched::Found { pg, found }));
+            drop(fetched.send(ReadCompletion::Event { pg, found }));
         });
     }
 
@@ -221,38 +223,38 @@ impl DiskReader<'_> {
         stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks)))
     }
 
-    pub(super) fn on_completion(&mut self, fetched: Fetched) {
+    pub(super) fn on_completion(&mut self, fetched: ReadCompletion) {
         let (pg, purpose, result) = match fetched {
-            Fetched::Data { pg, purpose, result } => (pg, purpose, result),
-            Fetched::Found { pg, found } => return self.pgs.push(pg, found),
-            Fetched::Searched(search) => return self.search_next(search),
-            Fetched::Unsound { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
+            ReadCompletion::Data { pg, purpose, result } => (pg, purpose, result),
+            ReadCompletion::Event { pg, found } => return self.pgs.push(pg, found),
+            ReadCompletion::LayerSearched(search) => return self.search_next(search),
+            ReadCompletion::ChunkUnreadable { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
         };
         let data = result
             .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed"))
             .ok();
         let event = match purpose {
-            Purpose::Read { request, range, extent } => {
-                Event::ReadDone { request, data: data.map(|read| cut(&read, range, extent)) }
+            ReadPurpose::Read { request, range, extent } => {
+                Event::ReadDone { request, data: data.map(|read| extract_extent(&read, range, extent)) }
             }
-            Purpose::Merge { request, range, extent, data: new } => {
+            ReadPurpose::Merge { request, range, extent, data: new } => {
                 let at = extent.offset - u32::from(range.first()) * BLOCK_SIZE;
                 let merged = data.and_then(|read| store::patch_blocks(&read.data, at as usize, &new.data));
                 let offset = u32::from(range.first()) * BLOCK_SIZE;
                 let whole = Extent { offset, length: u32::from(range.count()) * BLOCK_SIZE };
                 Event::Merged { request, merged: merged.map(|(bytes, sums)| (whole, Payload::verified(bytes, sums))) }
             }
-            Purpose::Blocks { round, chunk, of, extent } => {
+            ReadPurpose::Blocks { round, chunk, of, extent } => {
                 let version = data.as_ref().and_then(|read| read.version);
                 let data = data.map(|read| Payload::verified(read.data, read.checksums));
-                Event::BlocksRead { round, chunk, of, extent, version, data }
+                Event::BlocksRead { round, chunk, live_layer: of, extent, version, data }
             }
-            Purpose::Difference { round, chunk, version, range, theirs } => {
+            ReadPurpose::Difference { round, chunk, version, range, theirs } => {
                 // The chunk may have changed since the read was issued. The core's ordering covers that: a write
                 // forwarded after this read also arrives after it at the other replica.
-                let runs = data.map(|read| difference(&read, range.first(), &theirs));
-                let image = runs.map(|runs| ChunkImage { version, tree: None, runs, more: false });
-                Event::DifferenceRead { round, chunk, image }
+                let runs = data.map(|read| differing_runs(&read, range.first(), &theirs));
+                let image = runs.map(|runs| ChunkDelta { version, tree: None, runs, more: false });
+                Event::DeltaRead { round, chunk, image }
             }
         };
         self.pgs.push(pg, event);

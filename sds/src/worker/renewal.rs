@@ -10,13 +10,13 @@ use super::{connections::Connections, env::Env, links::Links, pg_table::PgTable,
 use crate::{admission::ConnectionId, replication::limits};
 
 /// Minimum interval between two rounds of lease requests.
-const PAUSE: Duration = Duration::from_millis(5);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Coalesces lease requests. One grant covers all shared PGs, so a burst of new epochs needs only a few.
 #[derive(Debug, Default)]
-pub(super) struct Renewal {
+pub(super) struct LeaseRenewal {
     /// The peers to ask in the next round; `None` if no round is due.
-    wanted: Option<Whom>,
+    scheduled: Option<Recipients>,
     last: MonotonicTime,
     /// The time of the last request to each peer that has not answered.
     unanswered: HashMap<Member, MonotonicTime>,
@@ -24,47 +24,47 @@ pub(super) struct Renewal {
 
 /// The peers that a round of lease requests goes to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Whom {
+pub(super) enum Recipients {
     /// For a routine renewal: peers that have answered, or whose request is older than [`limits::LEASE_UNANSWERED`].
-    Answering,
+    Responsive,
     /// All peers.
     All,
 }
 
-impl Renewal {
+impl LeaseRenewal {
     /// Schedules a request to all peers as soon as possible.
-    pub(super) const fn want(&mut self) {
-        self.wanted = Some(Whom::All);
+    pub(super) const fn schedule(&mut self) {
+        self.scheduled = Some(Recipients::All);
     }
 
     /// Schedules the periodic renewal when it is due.
     pub(super) fn tick(&mut self, now: MonotonicTime) {
         if now.since(self.last) >= limits::LEASE_RENEWAL {
-            self.wanted = self.wanted.max(Some(Whom::Answering));
+            self.scheduled = self.scheduled.max(Some(Recipients::Responsive));
         }
     }
 
     /// Returns whether a round is scheduled. After most events none is, which saves reading the clock.
-    pub(super) const fn is_wanted(&self) -> bool {
-        self.wanted.is_some()
+    pub(super) const fn is_scheduled(&self) -> bool {
+        self.scheduled.is_some()
     }
 
     /// Starts a scheduled round and returns its recipients; `None` if none is scheduled or the last one was too recent.
-    pub(super) fn begin(&mut self, now: MonotonicTime) -> Option<Whom> {
-        if now.since(self.last) < PAUSE {
+    pub(super) fn begin_round(&mut self, now: MonotonicTime) -> Option<Recipients> {
+        if now.since(self.last) < MIN_ROUND_INTERVAL {
             return None;
         }
-        let whom = self.wanted.take()?;
+        let recipients = self.scheduled.take()?;
         self.last = now;
         // Forget peers that are gone.
         self.unanswered.retain(|_, since| now.since(*since) < 2 * limits::LEASE_UNANSWERED);
-        Some(whom)
+        Some(recipients)
     }
 
     /// Returns whether to send `member` a request in this round, and if so records it as unanswered.
-    pub(super) fn asks(&mut self, now: MonotonicTime, member: Member, whom: Whom) -> bool {
+    pub(super) fn should_request(&mut self, now: MonotonicTime, member: Member, recipients: Recipients) -> bool {
         let waits = self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits::LEASE_UNANSWERED);
-        if waits && whom == Whom::Answering {
+        if waits && recipients == Recipients::Responsive {
             return false;
         }
         self.unanswered.insert(member, now);
@@ -72,13 +72,13 @@ impl Renewal {
     }
 
     /// Records a peer's answer.
-    pub(super) fn answered(&mut self, member: Member) {
+    pub(super) fn record_answer(&mut self, member: Member) {
         self.unanswered.remove(&member);
     }
 
     /// Returns the time until the scheduled round may start; `None` if none is scheduled.
-    pub(super) fn pause(&self) -> Option<Duration> {
-        self.wanted.map(|_| PAUSE.saturating_sub(MonotonicTime::now().since(self.last)))
+    pub(super) fn time_until_round(&self) -> Option<Duration> {
+        self.scheduled.map(|_| MIN_ROUND_INTERVAL.saturating_sub(MonotonicTime::now().since(self.last)))
     }
 
     /// Sends lease requests to the peers that are due.
@@ -90,10 +90,10 @@ impl Renewal {
         pgs: &mut PgTable,
         clock: MonotonicTime,
     ) {
-        let Some(whom) = self.begin(clock) else { return };
+        let Some(recipients) = self.begin_round(clock) else { return };
         let now = env.time();
         for (member, id) in links.lease_links() {
-            if !self.asks(clock, member, whom) {
+            if !self.should_request(clock, member, recipients) {
                 continue;
             }
             let request = pgs.leases_mut().request(now, member);
@@ -119,10 +119,10 @@ impl Renewal {
         let now = env.time();
         match message {
             wire::LeaseMessage::Request(request) if request.from == member => {
-                let shared = pgs.iter().filter_map(|(pg, slot)| {
+                let shared = pgs.iter().filter_map(|(pg, replica)| {
                     let config = env.map.pgs.get(pg)?;
                     let shares = config.replicas.contains(&member.device) || config.member(member.device).is_some();
-                    Some((*pg, slot.core.epoch().filter(|_| shares)?))
+                    Some((*pg, replica.core.epoch().filter(|_| shares)?))
                 });
                 let shared = shared.collect();
                 if let Some(grant) = pgs.leases_mut().grant(now, &request, shared) {
@@ -130,8 +130,8 @@ impl Renewal {
                 }
             }
             wire::LeaseMessage::Grant(grant) if grant.from == member => {
-                self.answered(member);
-                pgs.leases_mut().granted(now, grant);
+                self.record_answer(member);
+                pgs.leases_mut().on_grant(now, grant);
             }
             wire::LeaseMessage::Request(_) | wire::LeaseMessage::Grant(_) => {
                 return Err("lease message from the wrong sender".to_owned());
@@ -146,24 +146,24 @@ mod tests {
     use pflex_proto::ids::{DeviceId, Incarnation, SdsId};
 
     use super::*;
-    use crate::worker::renewal::Renewal;
+    use crate::worker::renewal::LeaseRenewal;
 
     #[test]
-    fn who_does_not_answer_is_asked_less_often_unless_something_changed() {
+    fn an_unresponsive_peer_gets_fewer_requests_unless_something_changed() {
         let member = |n| Member { device: DeviceId(n), sds: SdsId(n), incarnation: Incarnation(1) };
         let (hears, deaf) = (member(1), member(2));
-        let mut renewal = Renewal::default();
+        let mut renewal = LeaseRenewal::default();
         let mut asked = Vec::new();
         for ms in (1_000..4_000).step_by(50) {
             let now = MonotonicTime::from_start(Duration::from_millis(ms));
             renewal.tick(now);
             if ms == 2_700 {
-                renewal.want();
+                renewal.schedule();
             }
-            let Some(whom) = renewal.begin(now) else { continue };
-            let members = [hears, deaf].into_iter().filter(|member| renewal.asks(now, *member, whom));
+            let Some(recipients) = renewal.begin_round(now) else { continue };
+            let members = [hears, deaf].into_iter().filter(|member| renewal.should_request(now, *member, recipients));
             asked.push((ms, members.count()));
-            renewal.answered(hears);
+            renewal.record_answer(hears);
         }
         assert_eq!(asked, [(1_000, 2), (1_500, 1), (2_000, 2), (2_500, 1), (2_700, 2), (3_200, 1), (3_700, 2)]);
     }

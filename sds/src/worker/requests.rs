@@ -17,18 +17,18 @@ use pflex_proto::{
 };
 
 use super::{
-    accounts::Accounts,
+    accounts::TokenUsage,
     connections::Connections,
     env::Env,
-    gate::{Admitted, Gate},
-    heads::Heads,
-    moves::Moves,
-    pending::{Asks, Pending, PendingRequests},
+    gate::{AdmittedRequest, BarrierGate},
+    heads::HeadLayers,
+    moves::VolumeMoves,
+    pending::{PendingRequest, PendingRequests, RequestKind},
     pg_table::PgTable,
-    resync::Resync,
+    resync::ResyncThrottle,
 };
 use crate::{
-    admission::{Intent, Refused},
+    admission::{AdmissionError, IoIntent},
     payload::Payload,
     replication::{self, ClientRead, ClientWrite, Event, Extent, Outcome, RequestId, WriteKind},
     store::{self, BlockRange, Store},
@@ -36,27 +36,27 @@ use crate::{
 
 /// Writes up to this length, to volumes that already have data, may use half of the spare space. To delete a file on a
 /// full pool, a file system must write its journal, partly to blocks that it has never used.
-const SMALL_WRITE: u32 = 256 << 10;
+const MAX_SMALL_WRITE_BYTES: u32 = 256 << 10;
 
 /// What a request may touch on its way to a replication core and back.
 pub(super) struct RequestContext<'a> {
     pub(super) env: &'a Env,
     /// Has the pool's spare space policy.
-    pub(super) resync: &'a Resync,
+    pub(super) resync: &'a ResyncThrottle,
     pub(super) store: &'a mut Store,
     pub(super) pgs: &'a mut PgTable,
     pub(super) connections: &'a mut Connections,
-    pub(super) heads: &'a mut Heads,
+    pub(super) heads: &'a mut HeadLayers,
     /// Throttles the writes to a volume that is being moved.
-    pub(super) moves: &'a mut Moves,
+    pub(super) moves: &'a mut VolumeMoves,
 }
 
 /// The requests that were admitted and not yet answered, and the token usage of those that were.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     pending: PendingRequests,
-    gate: Gate,
-    accounts: Accounts,
+    gate: BarrierGate,
+    token_usage: TokenUsage,
     /// A planted bug that the simulator must detect.
     #[cfg(test)]
     pub(super) skips_recall: bool,
@@ -67,15 +67,15 @@ impl Requests {
         &self.pending
     }
 
-    pub(super) const fn gate(&self) -> &Gate {
+    pub(super) const fn gate(&self) -> &BarrierGate {
         &self.gate
     }
 
-    pub(super) const fn accounts(&mut self) -> &mut Accounts {
-        &mut self.accounts
+    pub(super) const fn token_usage(&mut self) -> &mut TokenUsage {
+        &mut self.token_usage
     }
 
-    pub(super) fn add(&mut self, request: Pending) -> RequestId {
+    pub(super) fn add(&mut self, request: PendingRequest) -> RequestId {
         self.pending.add(request)
     }
 
@@ -85,7 +85,7 @@ impl Requests {
     }
 
     /// Removes a request that is about to be answered; `None` if the id is not that of a pending request.
-    pub(super) fn remove(&mut self, request: RequestId) -> Option<Pending> {
+    pub(super) fn remove(&mut self, request: RequestId) -> Option<PendingRequest> {
         self.pending.remove(request)
     }
 
@@ -95,12 +95,12 @@ impl Requests {
     }
 
     /// Empties the gate. The caller passes each request to [`Self::resubmit`].
-    pub(super) fn take_held(&mut self) -> BTreeMap<RequestId, Admitted> {
+    pub(super) fn take_held(&mut self) -> BTreeMap<RequestId, AdmittedRequest> {
         self.gate.take_all()
     }
 
     /// Passes a pending request to its replication core, or queues it at the gate.
-    pub(super) fn submit(&mut self, cx: &mut RequestContext<'_>, request: RequestId, admitted: Admitted) {
+    pub(super) fn submit(&mut self, cx: &mut RequestContext<'_>, request: RequestId, admitted: AdmittedRequest) {
         let (io, writes) = (admitted.io, admitted.write.is_some());
         let Some(head) = cx.heads.head_for(&cx.env.map, &io, writes).filter(|_| !writes || cx.moves.admits_write(&io))
         else {
@@ -117,9 +117,11 @@ impl Requests {
         // L8: replication cores address chunk stacks (layer 0), whatever layer the request names.
         let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
         match admitted.write {
-            Some(write) => {
-                self.submit_write(cx, io.pg, ClientWrite { chunk, head, spare: io.length <= SMALL_WRITE, ..write })
-            }
+            Some(write) => self.submit_write(
+                cx,
+                io.pg,
+                ClientWrite { chunk, head, spare: io.length <= MAX_SMALL_WRITE_BYTES, ..write },
+            ),
             None => {
                 let extent = Extent { offset: io.offset, length: io.length };
                 let read = ClientRead { request, epoch: io.epoch, chunk, head, extent };
@@ -130,22 +132,22 @@ impl Requests {
 
     /// Reserves space for a write whose head layer is decided, and passes the write to its replication core.
     pub(super) fn submit_write(&mut self, cx: &mut RequestContext<'_>, pg: PgId, mut write: ClientWrite<Payload>) {
-        let (request, place, layer) = (write.request, write.chunk, write.head.layer);
-        let serves = cx.pgs.get(&pg).is_some_and(|slot| slot.core.is_serving());
-        let range = BlockRange::around(write.extent.offset, write.extent.length).unwrap_or(BlockRange::WHOLE);
+        let (request, stack, layer) = (write.request, write.chunk, write.head.layer);
+        let serves = cx.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
+        let range = BlockRange::covering(write.extent.offset, write.extent.length).unwrap_or(BlockRange::WHOLE);
         let needs_space = serves && matches!(write.kind, WriteKind::Data(_));
-        write.creates_chunk = needs_space && !cx.store.has_room(ChunkId { layer, ..place }, range);
-        write.spare = write.spare && write.creates_chunk && cx.store.has_chunk_of(place.vtree);
+        write.creates_chunk = needs_space && !cx.store.is_allocated(ChunkId { layer, ..stack }, range);
+        write.spare = write.spare && write.creates_chunk && cx.store.has_chunk_of(stack.vtree);
         // S4: reserve a local unit before the core orders the write. The core itself reserves on the other replicas
         // and, for blocks of layers above 0, on all replicas (L14).
         if write.creates_chunk && layer == LayerId(0) {
-            if !cx.store.reserve(pg, place, cx.resync.units_withheld_from_clients(cx.store, write.spare)) {
+            if !cx.store.reserve(pg, stack, cx.resync.units_withheld_from_clients(cx.store, write.spare)) {
                 let spare = format_size(cx.resync.device_spare_units(cx.store) as u64 * u64::from(CHUNK_SIZE));
                 let why =
                     format!("device {} has no space for another chunk; {spare} are kept spare", cx.env.own.device);
                 return self.reject(cx, request, RefusalCode::NoSpace, why);
             }
-            self.pending.set_creates(request, place);
+            self.pending.set_reserved_chunk(request, stack);
         }
         self.dispatch(cx, pg, request, Event::Write(write));
     }
@@ -162,20 +164,25 @@ impl Requests {
             cx.pgs.push(pg, event);
         } else {
             let epoch = cx.env.map.pgs.get(&pg).map(|config| config.epoch).unwrap_or_default();
-            self.refuse_for_core(cx, request, replication::Refusal::NotPrimary { epoch });
+            self.refuse_for_core(cx, request, replication::PgRejection::NotPrimary { epoch });
         }
     }
 
     /// Checks the token of a request that was held at the gate, and submits it again. Returns `false` if the request is
     /// no longer pending.
-    pub(super) fn resubmit(&mut self, cx: &mut RequestContext<'_>, request: RequestId, admitted: Admitted) -> bool {
-        let intent = if admitted.write.is_some() { Intent::Write } else { Intent::Read };
-        let Some(authority) = self.pending.get(request).and_then(|pending| pending.authority.as_ref()) else {
+    pub(super) fn resubmit(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        request: RequestId,
+        admitted: AdmittedRequest,
+    ) -> bool {
+        let intent = if admitted.write.is_some() { IoIntent::Write } else { IoIntent::Read };
+        let Some(authorization) = self.pending.get(request).and_then(|pending| pending.authorization.as_ref()) else {
             return false;
         };
-        match authority.allows(&admitted.io, intent, cx.env.surroundings()) {
+        match authorization.check_io(&admitted.io, intent, cx.env.auth_context()) {
             Ok(()) => self.submit(cx, request, admitted),
-            Err(Refused { code, why, .. }) => self.reject(cx, request, code, why),
+            Err(AdmissionError { code, why, .. }) => self.reject(cx, request, code, why),
         }
         true
     }
@@ -190,9 +197,10 @@ impl Requests {
         if volumes.is_empty() {
             return false;
         }
-        let writes = self.pending.matching(|pending| pending.asks == Asks::Write && volumes.contains(&pending.volume));
+        let writes =
+            self.pending.matching(|pending| pending.kind == RequestKind::Write && volumes.contains(&pending.volume));
         for (request, pg) in writes.into_iter().filter(|(request, _)| !self.gate.holds(*request)) {
-            self.pending.call_back(request);
+            self.pending.mark_recalled(request);
             pgs.push(pg, Event::Cancel { request });
         }
         true
@@ -201,8 +209,8 @@ impl Requests {
     /// Discards requests that are not ordered yet.
     pub(super) fn cancel(&mut self, cx: &mut RequestContext<'_>, requests: Vec<(RequestId, PgId)>) {
         for (request, pg) in requests {
-            if self.gate.take_out(request) {
-                self.refuse_for_core(cx, request, replication::Refusal::Cancelled);
+            if self.gate.remove(request) {
+                self.refuse_for_core(cx, request, replication::PgRejection::Cancelled);
             } else {
                 cx.pgs.push(pg, Event::Cancel { request });
             }
@@ -212,8 +220,9 @@ impl Requests {
     /// Cancels unordered writes whose token has expired (S20).
     pub(super) fn cancel_expired(&mut self, cx: &mut RequestContext<'_>) {
         let Some(log_time) = cx.env.log_time.now(MonotonicTime::now()) else { return };
-        let expired = |pending: &Pending| {
-            pending.asks == Asks::Write && pending.authority.as_ref().is_some_and(|by| by.token().expires <= log_time)
+        let expired = |pending: &PendingRequest| {
+            pending.kind == RequestKind::Write
+                && pending.authorization.as_ref().is_some_and(|by| by.token().expires <= log_time)
         };
         let expired = self.pending.matching(expired);
         self.cancel(cx, expired);
@@ -242,20 +251,21 @@ impl Requests {
     fn reject(&mut self, cx: &mut RequestContext<'_>, request: RequestId, code: RefusalCode, why: String) {
         let Some(pending) = self.pending.remove(request) else { return };
         pending.span.end(cx.env.own.device, &pending, || Some(why.clone()));
-        cx.connections.refuse(pending.connection, pending.frame_request, code, why);
+        cx.connections.refuse(pending.connection, pending.frame_request_id, code, why);
     }
 
     /// Refuses a request on behalf of a replication core that it has not reached.
-    fn refuse_for_core(&mut self, cx: &mut RequestContext<'_>, request: RequestId, refusal: replication::Refusal) {
+    fn refuse_for_core(&mut self, cx: &mut RequestContext<'_>, request: RequestId, refusal: replication::PgRejection) {
         if let Some(pending) = self.pending.remove(request) {
             self.reply(cx, &pending, Outcome::Refused(refusal));
         }
     }
 
     /// Sends the replication core's outcome to the client. The request has been removed from the table.
-    pub(super) fn reply(&mut self, cx: &mut RequestContext<'_>, pending: &Pending, outcome: Outcome<Payload>) {
-        let (id, request_id) = (pending.connection, pending.frame_request);
-        if let Some(chunk) = pending.creates.filter(|chunk| !self.pending.creates(pending.pg, *chunk)) {
+    pub(super) fn reply(&mut self, cx: &mut RequestContext<'_>, pending: &PendingRequest, outcome: Outcome<Payload>) {
+        let (id, request_id) = (pending.connection, pending.frame_request_id);
+        if let Some(chunk) = pending.reserved_chunk.filter(|chunk| !self.pending.needs_reservation(pending.pg, *chunk))
+        {
             // An ordered write has consumed the reservation; that of a refused write would leak unless released here.
             cx.store.release_reservation(pending.pg, chunk);
         }
@@ -274,12 +284,15 @@ impl Requests {
             }
             Outcome::Read { data } => {
                 // S20: check the token again after the data was fetched.
-                let in_force = pending.authority.as_ref().map(|authority| authority.is_in_force(cx.env.surroundings()));
-                if let Some(Err(Refused { code, why, .. })) = in_force {
+                let in_force = pending
+                    .authorization
+                    .as_ref()
+                    .map(|authorization| authorization.check_valid(cx.env.auth_context()));
+                if let Some(Err(AdmissionError { code, why, .. })) = in_force {
                     return cx.connections.refuse(id, request_id, code, why);
                 }
                 self.record_completion(cx.env, pending);
-                if pending.asks != Asks::Read {
+                if pending.kind != RequestKind::Read {
                     return reply_allocation(cx.connections, pending, &data);
                 }
                 if is_zeros(&data) {
@@ -294,7 +307,7 @@ impl Requests {
                 let reply = ReadReply { hole: false, checksums };
                 cx.connections.push(id, FrameKind::ReadReply, request_id, &reply, data.data);
             }
-            Outcome::Refused(replication::Refusal::Cancelled) if pending.called_back => {
+            Outcome::Refused(replication::PgRejection::Cancelled) if pending.recalled => {
                 cx.connections.refuse(
                     id,
                     request_id,
@@ -303,12 +316,12 @@ impl Requests {
                 );
             }
             // L17: the client will never resend this operation, so the volume move need not record its id.
-            Outcome::Refused(replication::Refusal::OldOperation) if pending.authority.is_none() => {
+            Outcome::Refused(replication::PgRejection::OldOperation) if pending.authorization.is_none() => {
                 let reply = WriteReply { volatility: VolatilityId::default(), version: Version::ZERO };
                 cx.connections.push(id, FrameKind::WriteReply, request_id, &reply, Bytes::new());
             }
             Outcome::Refused(refusal) => {
-                let code = code(refusal);
+                let code = refusal_code(refusal);
                 let config = matches!(code, RefusalCode::WrongEpoch | RefusalCode::NotPrimary).then_some(pending.pg);
                 let config = config.and_then(|pg| cx.pgs.newest_config(&cx.env.map, pg));
                 let refusal =
@@ -318,27 +331,27 @@ impl Requests {
         }
     }
 
-    fn record_completion(&mut self, env: &Env, pending: &Pending) {
-        let Some(authority) = &pending.authority else { return };
-        let moves = matches!(pending.asks, Asks::Read | Asks::Write);
+    fn record_completion(&mut self, env: &Env, pending: &PendingRequest) {
+        let Some(authorization) = &pending.authorization else { return };
+        let moves = matches!(pending.kind, RequestKind::Read | RequestKind::Write);
         let bytes = if moves { u64::from(pending.extent.length) } else { 0 };
         let counters = &env.counters;
-        let (operations, moved, latency) = if pending.asks == Asks::Write {
+        let (operations, moved, latency) = if pending.kind == RequestKind::Write {
             (&counters.writes, &counters.written_bytes, &counters.write_latency)
         } else {
             (&counters.reads, &counters.read_bytes, &counters.read_latency)
         };
-        latency.record(MonotonicTime::now().since(pending.since));
+        latency.record(MonotonicTime::now().since(pending.admitted_at));
         operations.fetch_add(1, Relaxed);
         moved.fetch_add(bytes, Relaxed);
         env.counters.completed.fetch_add(1, Relaxed);
-        let token = authority.token().id;
-        self.accounts.record_use(env, token, pending.asks == Asks::Write, bytes);
+        let token = authorization.token().id;
+        self.token_usage.record_use(env, token, pending.kind == RequestKind::Write, bytes);
     }
 }
 
-fn reply_allocation(connections: &mut Connections, pending: &Pending, data: &Payload) {
-    let (id, request_id) = (pending.connection, pending.frame_request);
+fn reply_allocation(connections: &mut Connections, pending: &PendingRequest, data: &Payload) {
+    let (id, request_id) = (pending.connection, pending.frame_request_id);
     match AllocationReply::from_bytes(&data.data) {
         Ok(reply) => connections.push(id, FrameKind::AllocationReply, request_id, &reply, Bytes::new()),
         // This device encoded the payload itself. Fail rather than let the client mistake data for a hole.
@@ -354,12 +367,12 @@ pub(super) fn is_zeros(data: &Payload) -> bool {
         && data.data.iter().all(|byte| *byte == 0)
 }
 
-const fn code(refusal: replication::Refusal) -> RefusalCode {
-    use replication::Refusal as R;
+const fn refusal_code(refusal: replication::PgRejection) -> RefusalCode {
+    use replication::PgRejection as R;
     match refusal {
         R::NotPrimary { .. } => RefusalCode::NotPrimary,
         R::WrongEpoch { .. } => RefusalCode::WrongEpoch,
-        R::Opening { .. } | R::NoLease { .. } | R::CopyFailed | R::Unrepaired => RefusalCode::NotReady,
+        R::Opening { .. } | R::NoLease { .. } | R::ReplicaFailed | R::Unrepaired => RefusalCode::NotReady,
         R::Busy | R::OperationsFull => RefusalCode::Busy,
         R::NoSpace { .. } => RefusalCode::NoSpace,
         R::OldOperation => RefusalCode::BadRequest,
@@ -383,7 +396,7 @@ mod tests {
     };
 
     #[test]
-    fn a_write_that_is_refused_keeps_no_space() {
+    fn a_refused_write_releases_its_reservation() {
         let (device, meta) = testing::disk();
         let (config, _reports) = testing::config(device, &meta);
         let (_commands, commands) = tokio::sync::mpsc::channel(1);
@@ -391,25 +404,25 @@ mod tests {
         let (pg, chunk) = (PgId::default(), ChunkId::default());
         let requests = [(); 2].map(|()| {
             assert!(worker.store.reserve(pg, chunk, 0));
-            worker.requests.add(Pending {
+            worker.requests.add(PendingRequest {
                 connection: ConnectionId(1),
-                frame_request: 1,
+                frame_request_id: 1,
                 sdc: SdcId(1),
                 volume: VolumeId(1),
                 pg,
                 extent: Extent::CHUNK,
-                asks: Asks::Write,
-                creates: Some(chunk),
-                since: MonotonicTime::now(),
-                authority: Some(crate::admission::test_authority()),
-                called_back: false,
+                kind: RequestKind::Write,
+                reserved_chunk: Some(chunk),
+                admitted_at: MonotonicTime::now(),
+                authorization: Some(crate::admission::test_authority()),
+                recalled: false,
                 span: RequestSpan::default(),
             })
         });
         for (request, left) in requests.into_iter().zip([1, 0]) {
             worker.execute(
                 pg,
-                replication::Effect::Reply { request, outcome: Outcome::Refused(replication::Refusal::Cancelled) },
+                replication::Effect::Reply { request, outcome: Outcome::Refused(replication::PgRejection::Cancelled) },
             );
             assert_eq!(worker.store.stats().units_reserved, left);
         }

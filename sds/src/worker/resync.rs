@@ -1,11 +1,11 @@
 //! Throttles the resyncs that this device drives as primary: decides which PG may copy its next chunk, and when.
 //!
-//! PGs request permits (`replication::Demand`) and get them round-robin under the pool's `RebuildPolicy`, which limits
+//! PGs request permits (`replication::ResyncDemand`) and get them round-robin under the pool's `RebuildPolicy`, which limits
 //! the chunks in flight across all PGs and the bytes per second. The token bucket may go into debt, because a chunk's
 //! cost is known only when it is sent. Under `favor-app-io` the limits apply only while clients have IO on this device.
 //!
 //! Even without a limit, client requests queue behind resync traffic in the disks, the connections and this event loop.
-//! So while clients are active only a few chunks are in flight ([`BESIDE`]), and while client requests are waiting each
+//! So while clients are active only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client requests are waiting each
 //! loop iteration starts at most one chunk.
 
 use std::{
@@ -21,22 +21,22 @@ use pflex_proto::{
 };
 
 use crate::{
-    replication::{Demand, Time},
+    replication::{ResyncDemand, Time},
     store::Store,
 };
 
 /// A device counts as idle after this long without a client request.
-const QUIET: Duration = Duration::from_millis(500);
+const IDLE_AFTER: Duration = Duration::from_millis(500);
 /// The token bucket holds at most this much time's worth of bytes, which bounds the burst after a pause.
 const BURST: Duration = Duration::from_millis(200);
 
 /// Chunks in flight when no limit applies but clients are active. Each is 1 MiB that a request may queue behind on two
 /// disks and a connection. Four keep the pipeline full: one being read, one sent, one written, one synced.
-const BESIDE: u32 = 4;
+const MAX_CHUNKS_WITH_CLIENT_IO: u32 = 4;
 
 /// The resync throttle of one device.
 #[derive(Debug, Default)]
-pub(super) struct Resync {
+pub(super) struct ResyncThrottle {
     policy: RebuildPolicy,
     /// PGs that have a chunk to copy and no permit.
     waiting: BTreeSet<PgId>,
@@ -49,13 +49,13 @@ pub(super) struct Resync {
     credit: f64,
     refilled: Time,
     /// A client request was executed since the last call of `grant`.
-    used: bool,
-    last_used: Option<Time>,
+    had_client_io: bool,
+    last_client_io: Option<Time>,
     /// Moving average of the bytes sent per chunk.
-    cost: Option<f64>,
+    bytes_per_chunk: Option<f64>,
 }
 
-impl Resync {
+impl ResyncThrottle {
     pub(super) fn set_policy(&mut self, policy: RebuildPolicy) {
         if self.policy != policy {
             tracing::info!(mode = %policy.mode, paused = policy.paused, rate = policy.bytes_per_second, chunks = policy.concurrency, "rebuild policy changed");
@@ -82,18 +82,18 @@ impl Resync {
     }
 
     /// Records that a client read or write was executed.
-    pub(super) fn application(&mut self) {
-        self.used = true;
+    pub(super) fn record_client_io(&mut self) {
+        self.had_client_io = true;
     }
 
     /// Records a PG's current demand, replacing its previous one.
-    pub(super) fn note(&mut self, pg: PgId, demand: Demand) {
+    pub(super) fn set_demand(&mut self, pg: PgId, demand: ResyncDemand) {
         let before = match demand.syncing {
             0 => self.syncing.remove(&pg),
             chunks => self.syncing.insert(pg, chunks),
         };
         self.in_flight = self.in_flight + demand.syncing - before.unwrap_or(0);
-        if demand.wants {
+        if demand.wants_permit {
             self.waiting.insert(pg);
         } else {
             self.waiting.remove(&pg);
@@ -101,25 +101,25 @@ impl Resync {
     }
 
     /// Charges the bytes that were sent for one chunk.
-    pub(super) fn sent(&mut self, bytes: u64) {
+    pub(super) fn record_sent(&mut self, bytes: u64) {
         self.credit -= bytes as f64;
-        let cost = self.cost.get_or_insert(bytes as f64);
+        let cost = self.bytes_per_chunk.get_or_insert(bytes as f64);
         *cost += (bytes as f64 - *cost) / 32.0;
     }
 
     /// Estimates the bytes needed to resync `chunks` chunks. Assumes whole chunks until some have been sent.
     pub(super) fn estimate(&self, chunks: u64) -> u64 {
-        (chunks as f64 * self.cost.unwrap_or(f64::from(CHUNK_SIZE))) as u64
+        (chunks as f64 * self.bytes_per_chunk.unwrap_or(f64::from(CHUNK_SIZE))) as u64
     }
 
     /// Resets the cost estimate while no resync is running, because the next one may be quite different.
-    pub(super) fn rest(&mut self) {
-        self.cost = None;
+    pub(super) fn reset_estimate(&mut self) {
+        self.bytes_per_chunk = None;
     }
 
     /// Returns the PG that gets the next permit, if one is available. Call again after that PG has used it.
     pub(super) fn grant(&mut self, now: Time) -> Option<PgId> {
-        let busy = self.serves(now);
+        let busy = self.has_recent_client_io(now);
         let limited = match self.policy.mode {
             RebuildMode::Unlimited => false,
             RebuildMode::Limit => true,
@@ -128,7 +128,7 @@ impl Resync {
         self.refill(now, limited);
         let most = match (limited, busy) {
             (true, _) => self.policy.concurrency,
-            (false, true) => BESIDE,
+            (false, true) => MAX_CHUNKS_WITH_CLIENT_IO,
             (false, false) => RebuildPolicy::MAX_CONCURRENCY,
         };
         let spent = limited && self.policy.bytes_per_second > 0 && self.credit < 0.0;
@@ -143,11 +143,11 @@ impl Resync {
     }
 
     /// Returns whether clients have recently had IO on this device.
-    fn serves(&mut self, now: Time) -> bool {
-        if std::mem::take(&mut self.used) {
-            self.last_used = Some(now);
+    fn has_recent_client_io(&mut self, now: Time) -> bool {
+        if std::mem::take(&mut self.had_client_io) {
+            self.last_client_io = Some(now);
         }
-        self.last_used.is_some_and(|used| now.since(used) < QUIET)
+        self.last_client_io.is_some_and(|used| now.since(used) < IDLE_AFTER)
     }
 
     /// Refills the token bucket. While no rate limit applies, any debt is cleared.
@@ -166,10 +166,10 @@ mod tests {
     use pflex_proto::ids::{PgIndex, PoolId};
 
     use super::*;
-    use crate::worker::resync::Resync;
+    use crate::worker::resync::ResyncThrottle;
 
     const CHUNK: u64 = 1 << 20;
-    const WANTS: Demand = Demand { syncing: 0, wants: true };
+    const WANTS: ResyncDemand = ResyncDemand { syncing: 0, wants_permit: true };
 
     fn pg(index: u32) -> PgId {
         PgId { pool: PoolId(1), index: PgIndex(index) }
@@ -179,8 +179,8 @@ mod tests {
         Time((1_000_000 + ms) * 1_000_000)
     }
 
-    fn with(mode: RebuildMode, mib_per_second: u64, concurrency: u32) -> Resync {
-        let mut resync = Resync::default();
+    fn with(mode: RebuildMode, mib_per_second: u64, concurrency: u32) -> ResyncThrottle {
+        let mut resync = ResyncThrottle::default();
         resync.set_policy(RebuildPolicy {
             mode,
             bytes_per_second: mib_per_second << 20,
@@ -191,25 +191,25 @@ mod tests {
     }
 
     /// Simulates PGs that each copy whole chunks instantly. Returns the number of chunks per PG.
-    fn run(resync: &mut Resync, groups: u32, from: u64, until: u64, used: bool) -> Vec<u32> {
-        let mut copied = vec![0; groups as usize];
-        (0..groups).for_each(|index| resync.note(pg(index), WANTS));
+    fn run(resync: &mut ResyncThrottle, pgs: u32, from: u64, until: u64, used: bool) -> Vec<u32> {
+        let mut copied = vec![0; pgs as usize];
+        (0..pgs).for_each(|index| resync.set_demand(pg(index), WANTS));
         for at in from..until {
             if used {
-                resync.application();
+                resync.record_client_io();
             }
             for _ in 0..4 {
                 let Some(next) = resync.grant(ms(at)) else { break };
-                resync.sent(CHUNK);
+                resync.record_sent(CHUNK);
                 copied[next.index.get() as usize] += 1;
-                resync.note(next, WANTS);
+                resync.set_demand(next, WANTS);
             }
         }
         copied
     }
 
     #[test]
-    fn a_limit_is_kept_and_groups_take_turns() {
+    fn the_rate_limit_holds_and_pgs_take_turns() {
         let mut resync = with(RebuildMode::Limit, 10, 4);
         let copied = run(&mut resync, 5, 0, 10_000, false);
         let total: u32 = copied.iter().sum();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn applications_come_first_while_they_are_there() {
+    fn favor_app_io_limits_resync_only_during_client_io() {
         let mut resync = with(RebuildMode::FavorAppIo, 10, 1);
         let quiet: u32 = run(&mut resync, 3, 0, 1_000, false).iter().sum();
         assert_eq!(quiet, 4_000, "all there is");
@@ -235,20 +235,20 @@ mod tests {
     }
 
     #[test]
-    fn no_more_chunks_at_once_than_allowed_however_groups_end() {
+    fn chunks_in_flight_never_exceed_the_concurrency_limit() {
         let mut resync = with(RebuildMode::Limit, 0, 2);
-        (0..4).for_each(|index| resync.note(pg(index), WANTS));
+        (0..4).for_each(|index| resync.set_demand(pg(index), WANTS));
         let mut granted = Vec::new();
         while let Some(next) = resync.grant(ms(0)) {
-            resync.note(next, Demand { syncing: 1, wants: true });
+            resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: true });
             granted.push(next);
         }
         assert_eq!(granted.len(), 2);
-        resync.note(granted[0], Demand::default());
+        resync.set_demand(granted[0], ResyncDemand::default());
         assert!(resync.grant(ms(1)).is_some(), "its place is free");
         let mut paused = with(RebuildMode::Unlimited, 0, 2);
         paused.set_policy(RebuildPolicy { paused: true, ..RebuildPolicy::default() });
-        paused.note(pg(1), WANTS);
+        paused.set_demand(pg(1), WANTS);
         assert_eq!(paused.grant(ms(0)), None);
         paused.set_policy(RebuildPolicy::default());
         assert_eq!(paused.grant(ms(0)), Some(pg(1)));
@@ -256,25 +256,25 @@ mod tests {
     }
 
     #[test]
-    fn without_limits_few_chunks_are_in_the_way_of_applications_while_they_are_there() {
+    fn an_unlimited_resync_keeps_few_chunks_in_flight_during_client_io() {
         let mut resync = with(RebuildMode::Unlimited, 0, 1);
-        (0..100).for_each(|index| resync.note(pg(index), WANTS));
+        (0..100).for_each(|index| resync.set_demand(pg(index), WANTS));
         let mut grant = |at, used| {
             let mut granted = 0;
             if used {
-                resync.application();
+                resync.record_client_io();
             }
             while let Some(next) = resync.grant(ms(at)) {
-                resync.note(next, Demand { syncing: 1, wants: false });
+                resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: false });
                 granted += 1;
             }
             granted
         };
-        assert_eq!(grant(0, true), BESIDE);
+        assert_eq!(grant(0, true), MAX_CHUNKS_WITH_CLIENT_IO);
         assert_eq!(grant(499, false), 0, "they may come back");
-        assert_eq!(grant(500, false), RebuildPolicy::MAX_CONCURRENCY - BESIDE, "all there is");
-        (0..100).for_each(|index| resync.note(pg(index), Demand { syncing: 0, wants: true }));
-        resync.application();
+        assert_eq!(grant(500, false), RebuildPolicy::MAX_CONCURRENCY - MAX_CHUNKS_WITH_CLIENT_IO, "all there is");
+        (0..100).for_each(|index| resync.set_demand(pg(index), ResyncDemand { syncing: 0, wants_permit: true }));
+        resync.record_client_io();
         assert_eq!(
             std::iter::from_fn(|| resync.grant(ms(600))).count(),
             100,
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_of_bytes_no_debt_grows_that_a_later_limit_would_have_to_wait_out() {
+    fn no_debt_accumulates_without_a_rate_limit() {
         let mut resync = with(RebuildMode::Limit, 0, 1);
         assert_eq!(run(&mut resync, 2, 0, 1_000, true).iter().sum::<u32>(), 4_000);
         let limit = RebuildPolicy { mode: RebuildMode::Limit, bytes_per_second: 10 << 20, ..RebuildPolicy::default() };
@@ -293,12 +293,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_reckoned_from_what_chunks_cost() {
-        let mut resync = Resync::default();
+    fn remaining_bytes_are_estimated_from_the_average_chunk() {
+        let mut resync = ResyncThrottle::default();
         assert_eq!(resync.estimate(3), 3 * CHUNK);
-        (0..500).for_each(|_| resync.sent(4096));
+        (0..500).for_each(|_| resync.record_sent(4096));
         assert_eq!(resync.estimate(100) / 4096, 100);
-        resync.rest();
+        resync.reset_estimate();
         assert_eq!(resync.estimate(1), CHUNK);
     }
 }

@@ -19,30 +19,30 @@ use pflex_proto::{
 use super::{env::Env, pg_table::PgTable, sorting::PgSplit};
 use crate::{
     replication::{Event, ScrubOutcome, Time},
-    store::{Sorting, Store, was},
+    store::{PoolPgCount, Store, parent_pg},
 };
 
 /// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
-const SECOND_LOOK: Duration = Duration::from_secs(5);
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// Delay before retrying a chunk that is being written.
-const COME_BACK: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum retries of a chunk before it is left to the next pass. A chunk that is written constantly is read by its
 /// clients anyway.
-const MOST_TRIES: u32 = 20;
+const MAX_TRIES: u32 = 20;
 /// Timeout for one chunk. The replication core always answers sooner, but a lost answer must not stall the scrub.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of chunks queued for a retry.
-const MOST_AGAIN: usize = 256;
+const MAX_QUEUED_RETRIES: usize = 256;
 /// A device counts as busy if it completed more client requests than this in one tick (50 ms).
 const BUSY_IOS: u64 = 10;
 /// A busy device still scrubs one chunk per this interval.
-const BUSY_WAIT: Duration = Duration::from_secs(2);
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between rechecks of unreadable chunks.
-const LOOK_AGAIN: Duration = Duration::from_secs(600);
+const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Bytes per second for rechecks while no pass is running.
-const USUAL_RATE: u64 = 8 << 20;
+const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
-const MOST_UNREADABLE: usize = 4096;
+const MAX_UNREADABLE: usize = 4096;
 
 /// The MDM's order for this device's part in a scrub of its pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ pub(crate) struct ScrubOrder {
 
 /// A request to the replication core to check one chunk.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct ChunkCheck {
     pg: PgId,
     chunk: ChunkId,
     tries: u32,
@@ -65,14 +65,14 @@ struct Asked {
 
 /// The scrub progress of one device.
 #[derive(Debug, Default)]
-pub(super) struct Scrub {
+pub(super) struct ScrubScheduler {
     order: Option<ScrubOrder>,
     done: BTreeSet<PgId>,
     /// The PG being scrubbed and its remaining chunks.
     current: Option<(PgId, VecDeque<ChunkId>)>,
-    asked: Option<Asked>,
+    in_flight: Option<ChunkCheck>,
     /// Chunks to retry, each with the earliest time.
-    again: VecDeque<(Asked, Time)>,
+    retries: VecDeque<(ChunkCheck, Time)>,
     next_at: Time,
     last_at: Time,
     completed: u64,
@@ -81,36 +81,36 @@ pub(super) struct Scrub {
     bad_blocks: u64,
     mismatches: u64,
     unreadable: BTreeMap<ChunkId, PgId>,
-    looked_again: Time,
-    last_again: Option<ChunkId>,
+    last_recheck_at: Time,
+    last_rechecked: Option<ChunkId>,
 }
 
-impl Scrub {
+impl ScrubScheduler {
     /// Records that a block of this chunk is unreadable on every replica.
-    pub(super) fn cannot_read(&mut self, pg: PgId, chunk: ChunkId) {
-        if self.unreadable.len() < MOST_UNREADABLE {
+    pub(super) fn mark_unreadable(&mut self, pg: PgId, chunk: ChunkId) {
+        if self.unreadable.len() < MAX_UNREADABLE {
             self.unreadable.insert(chunk, pg);
         }
     }
 
     /// Clears a chunk's unreadable mark, for example after a repair.
-    pub(super) fn can_read(&mut self, chunk: ChunkId) {
+    pub(super) fn mark_readable(&mut self, chunk: ChunkId) {
         self.unreadable.remove(&chunk);
     }
 
     /// Periodically queues one unreadable chunk for a recheck: it may have been rewritten, or another replica may be
     /// back.
-    fn look_again(&mut self, now: Time) {
-        if now.since(self.looked_again) < LOOK_AGAIN {
+    fn queue_recheck(&mut self, now: Time) {
+        if now.since(self.last_recheck_at) < UNREADABLE_RECHECK_INTERVAL {
             return;
         }
-        self.looked_again = now;
-        let after = self.last_again.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        self.last_recheck_at = now;
+        let after = self.last_rechecked.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
         let next = self.unreadable.range((after, std::ops::Bound::Unbounded)).next();
         let next = next.or_else(|| self.unreadable.first_key_value()).map(|(chunk, pg)| (*chunk, *pg));
-        if let Some((chunk, pg)) = next.filter(|_| self.again.is_empty()) {
-            self.last_again = Some(chunk);
-            self.again.push_back((Asked { pg, chunk, tries: 0, confirmed: false, since: now }, now));
+        if let Some((chunk, pg)) = next.filter(|_| self.retries.is_empty()) {
+            self.last_rechecked = Some(chunk);
+            self.retries.push_back((ChunkCheck { pg, chunk, tries: 0, confirmed: false, since: now }, now));
         }
     }
 
@@ -118,40 +118,42 @@ impl Scrub {
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
             let unreadable = std::mem::take(&mut self.unreadable);
-            *self = Self { unreadable, asked: self.asked, completed: self.completed, ..Self::default() };
+            *self = Self { unreadable, in_flight: self.in_flight, completed: self.completed, ..Self::default() };
         }
         self.order = order;
     }
 
     /// Adjusts the progress after a PG split. Children of a finished PG are finished; the current PG keeps only its own
     /// chunks.
-    pub(super) fn sorted(&mut self, into: Sorting, from: u32) {
-        let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.halves(*pg, from)).collect();
+    pub(super) fn on_pg_split(&mut self, into: PoolPgCount, from: u32) {
+        let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.children(*pg, from)).collect();
         self.done.extend(done);
-        self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.group_of(*pg, *chunk));
-        self.again.iter_mut().for_each(|(asked, _)| asked.pg = into.group_of(asked.pg, asked.chunk));
+        self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
+        self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
         if let Some((pg, left)) = &mut self.current {
-            left.retain(|chunk| into.group_of(*pg, *chunk) == *pg);
+            left.retain(|chunk| into.pg_of(*pg, *chunk) == *pg);
         }
     }
 
-    fn left(&self) -> usize {
-        self.current.as_ref().map_or(0, |(_, left)| left.len()) + self.again.len() + usize::from(self.asked.is_some())
+    fn remaining_chunks(&self) -> usize {
+        self.current.as_ref().map_or(0, |(_, left)| left.len())
+            + self.retries.len()
+            + usize::from(self.in_flight.is_some())
     }
 
     /// Returns a chunk whose retry is due, or else the next chunk of the current PG.
-    fn pick(&mut self, now: Time) -> Option<Asked> {
-        if let Some(place) = self.again.iter().position(|(_, at)| *at <= now) {
-            return self.again.remove(place).map(|(asked, _)| Asked { since: now, ..asked });
+    fn next_check(&mut self, now: Time) -> Option<ChunkCheck> {
+        if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
+            return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
         }
         let (pg, left) = self.current.as_mut()?;
         let chunk = left.pop_front()?;
-        Some(Asked { pg: *pg, chunk, tries: 0, confirmed: false, since: now })
+        Some(ChunkCheck { pg: *pg, chunk, tries: 0, confirmed: false, since: now })
     }
 
-    fn come_back(&mut self, asked: Asked, at: Time) {
-        if asked.tries < MOST_TRIES && self.again.len() < MOST_AGAIN {
-            self.again.push_back((asked, at));
+    fn queue_retry(&mut self, check: ChunkCheck, at: Time) {
+        if check.tries < MAX_TRIES && self.retries.len() < MAX_QUEUED_RETRIES {
+            self.retries.push_back((check, at));
         }
     }
 
@@ -159,14 +161,14 @@ impl Scrub {
     pub(super) fn tick(&mut self, env: &Env, store: &Store, pgs: &mut PgTable, split: &PgSplit) {
         let now = env.time();
         self.sample_load(env);
-        if self.asked.is_some_and(|asked| now.since(asked.since) > PATIENCE) {
-            self.asked = None;
+        if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
+            self.in_flight = None;
         }
-        self.look_again(now);
-        let rate = self.order.map_or(USUAL_RATE, |order| order.bytes_per_second);
-        if self.asked.is_none()
+        self.queue_recheck(now);
+        let rate = self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second);
+        if self.in_flight.is_none()
             && now >= self.next_at
-            && !((self.busy || is_resyncing(env)) && now.since(self.last_at) < BUSY_WAIT)
+            && !((self.busy || is_resyncing(env)) && now.since(self.last_at) < BUSY_INTERVAL)
             && store.poison().is_none()
             && !split.is_paused()
         {
@@ -174,13 +176,13 @@ impl Scrub {
                 self.choose_pg(env, store, pgs);
             }
             // Skip the recheck of a suspected mismatch if the volume has been deleted.
-            let picked = self.pick(now);
-            if let Some(asked) = picked.filter(|asked| !asked.confirmed || is_in_use(env, asked.chunk)) {
-                (self.asked, self.last_at) = (Some(asked), now);
-                let cost = if store.has_unit(asked.chunk) { u64::from(CHUNK_SIZE) } else { 4096 };
+            let picked = self.next_check(now);
+            if let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) {
+                (self.in_flight, self.last_at) = (Some(check), now);
+                let cost = if store.has_unit(check.chunk) { u64::from(CHUNK_SIZE) } else { 4096 };
                 let nanos = (cost * 1_000_000_000).checked_div(rate).unwrap_or(0);
                 self.next_at = now.plus(Duration::from_nanos(nanos));
-                let Asked { pg, chunk, confirmed, .. } = asked;
+                let ChunkCheck { pg, chunk, confirmed, .. } = check;
                 pgs.push(pg, Event::Scrub { chunk, confirmed });
             }
         }
@@ -199,16 +201,16 @@ impl Scrub {
     fn choose_pg(&mut self, env: &Env, store: &Store, pgs: &PgTable) {
         if let Some(pg) = self.current.as_ref().map(|(pg, _)| *pg).filter(|pg| !is_primary(env, *pg)) {
             self.current = None;
-            self.again.retain(|(asked, _)| asked.pg != pg);
+            self.retries.retain(|(check, _)| check.pg != pg);
         }
-        if self.current.as_ref().is_some_and(|(_, left)| !left.is_empty()) || !self.again.is_empty() {
+        if self.current.as_ref().is_some_and(|(_, left)| !left.is_empty()) || !self.retries.is_empty() {
             return;
         }
         if let Some((pg, _)) = self.current.take() {
             self.done.insert(pg);
         }
-        let leads = |(pg, slot): (&PgId, &super::slot::Slot)| {
-            (slot.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
+        let leads = |(pg, replica): (&PgId, &super::slot::LocalReplica)| {
+            (replica.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
         };
         if let Some(pg) = pgs.iter().filter_map(leads).min() {
             let chunks = store.versions(pg, None);
@@ -217,34 +219,34 @@ impl Scrub {
     }
 
     pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
-        let Some(asked) = self.asked.take_if(|asked| (asked.pg, asked.chunk) == (pg, chunk)) else { return };
+        let Some(check) = self.in_flight.take_if(|check| (check.pg, check.chunk) == (pg, chunk)) else { return };
         let now = env.time();
-        let again = Asked { tries: asked.tries + 1, ..asked };
+        let again = ChunkCheck { tries: check.tries + 1, ..check };
         // The chunk was purged with its volume meanwhile.
         if store.chunk(chunk).is_none() {
-            self.can_read(chunk);
+            self.mark_readable(chunk);
             return;
         }
         match outcome {
-            ScrubOutcome::Busy => self.come_back(again, now.plus(COME_BACK)),
+            ScrubOutcome::Busy => self.queue_retry(again, now.plus(RETRY_DELAY)),
             ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
             ScrubOutcome::Suspect => {
                 tracing::warn!(%pg, device = %env.own.device, %chunk, "scrub found a possible mismatch between replicas; will compare them again");
-                self.come_back(Asked { confirmed: true, ..again }, now.plus(SECOND_LOOK));
+                self.queue_retry(ChunkCheck { confirmed: true, ..again }, now.plus(RECHECK_DELAY));
             }
             // The PG's new primary scrubs the chunk.
             ScrubOutcome::Interrupted if !is_primary(env, pg) => {}
-            ScrubOutcome::Interrupted => self.come_back(again, now.plus(SECOND_LOOK)),
+            ScrubOutcome::Interrupted => self.queue_retry(again, now.plus(RECHECK_DELAY)),
             ScrubOutcome::Checked(found) => {
                 self.checked += 1;
-                if found.bad_here == 0 {
+                if found.bad_on_primary == 0 {
                     self.unreadable.remove(&chunk);
                 }
-                let bad = found.bad_here + found.bad_elsewhere;
+                let bad = found.bad_on_primary + found.bad_on_secondaries;
                 self.bad_blocks += bad as u64;
                 self.mismatches += found.differing as u64;
                 if bad > 0 {
-                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_here, bad_elsewhere = found.bad_elsewhere, "scrub found unreadable blocks");
+                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary, bad_elsewhere = found.bad_on_secondaries, "scrub found unreadable blocks");
                     env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
                 }
                 if found.differing > 0 {
@@ -261,22 +263,22 @@ impl Scrub {
         // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
         // changes nothing, nor does the core's lack of a role during a PG split.
         let Env { map, own, .. } = env;
-        let leads = |config: &std::sync::Arc<pflex_proto::pg::PgConfig>| config.primary == Some(own.device);
-        self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(leads));
+        let is_primary = |config: &std::sync::Arc<pflex_proto::pg::PgConfig>| config.primary == Some(own.device);
+        self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(is_primary));
         let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
-        let whole = |pg: PgId| store.sorting_of(pg.pool).map_or(pg, |known| was(pg, known.pg_count));
+        let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
         // Use the map, not the cores' roles: a heartbeat's scrub status refers to the map revision that it confirms.
         let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg::PgConfig>)| {
             config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
         };
-        let done = pass > 0 && self.left() == 0 && !map.pgs.iter().any(open);
+        let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
         let counters = &env.counters;
         counters.unreadable_chunks.store(self.unreadable.len() as u64, Ordering::Relaxed);
         counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
         counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);
         counters.scrubbed_chunks.store(self.checked, Ordering::Relaxed);
-        counters.scrub_left_chunks.store(self.left() as u64, Ordering::Relaxed);
+        counters.scrub_left_chunks.store(self.remaining_chunks() as u64, Ordering::Relaxed);
         counters.scrub_done.store(done, Ordering::Relaxed);
         counters.scrub_pass.store(pass, Ordering::Release);
     }
@@ -311,7 +313,7 @@ mod tests {
         payload::Payload,
         replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, Sums, WriteKind},
         store::Geometry,
-        worker::{scrub::Scrub, testing, worker::Worker},
+        worker::{scrub::ScrubScheduler, testing, worker::Worker},
     };
 
     fn chunk(n: u64) -> ChunkId {
@@ -319,20 +321,20 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_looks_at_each_chunk_once_and_comes_back_to_those_that_are_written() {
-        let mut scrub = Scrub::default();
+    fn a_pass_checks_each_chunk_once_and_retries_those_being_written() {
+        let mut scrub = ScrubScheduler::default();
         let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
         scrub.set_order(Some(order));
         scrub.current = Some((PgId::default(), [chunk(1), chunk(2)].into()));
-        let first = scrub.pick(Time(0)).unwrap();
+        let first = scrub.next_check(Time(0)).unwrap();
         assert_eq!((first.chunk, first.confirmed), (chunk(1), false));
-        scrub.come_back(Asked { confirmed: true, ..first }, Time(100));
-        assert_eq!(scrub.pick(Time(1)).unwrap().chunk, chunk(2), "the others go on");
-        assert_eq!((scrub.pick(Time(99)).map(|asked| asked.chunk), scrub.left()), (None, 1));
-        let again = scrub.pick(Time(100)).unwrap();
+        scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));
+        assert_eq!(scrub.next_check(Time(1)).unwrap().chunk, chunk(2), "the others go on");
+        assert_eq!((scrub.next_check(Time(99)).map(|asked| asked.chunk), scrub.remaining_chunks()), (None, 1));
+        let again = scrub.next_check(Time(100)).unwrap();
         assert_eq!((again.chunk, again.confirmed), (chunk(1), true));
-        scrub.come_back(Asked { tries: MOST_TRIES, ..again }, Time(200));
-        assert_eq!(scrub.left(), 0, "not for ever");
+        scrub.queue_retry(ChunkCheck { tries: MAX_TRIES, ..again }, Time(200));
+        assert_eq!(scrub.remaining_chunks(), 0, "not for ever");
         scrub.done.insert(PgId::default());
         scrub.set_order(Some(ScrubOrder { bytes_per_second: 5, ..order }));
         assert!(!scrub.done.is_empty(), "another rate is no other pass");
@@ -342,7 +344,7 @@ mod tests {
 
     /// Uses one fully written chunk whose block 5 is corrupt on disk.
     #[tokio::test]
-    async fn every_block_is_read_and_what_is_unsound_is_named() {
+    async fn every_block_is_read_and_corrupt_ones_are_reported() {
         let verify = async {
             let (device, meta) = testing::disk();
             let (config, _reports) = testing::config(device.clone(), &meta);
@@ -358,7 +360,7 @@ mod tests {
                 layer: Default::default(),
                 extent: Extent::CHUNK,
                 kind: WriteKind::Data(Payload::computed(vec![7; CHUNK_SIZE as usize].into())),
-                room: None,
+                reservation: None,
                 client: replication::ClientKey { sdc: Default::default(), volume: Default::default() },
                 operation: Default::default(),
                 low_water: Default::default(),
@@ -368,7 +370,7 @@ mod tests {
             worker.execute(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
             let durable = worker.store.durable().await;
             worker.on_durable(durable);
-            for bad in [&[][..], &[LayerBlock::of_base(5)]] {
+            for bad in [&[][..], &[LayerBlock::in_base_layer(5)]] {
                 worker.pgs.events_mut().clear();
                 worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None });
                 while worker.pgs.events().is_empty() {
@@ -380,7 +382,7 @@ mod tests {
                 };
                 assert_eq!((verified.version, verified.bad.as_slice()), (Some(version), bad));
                 assert!(matches!(&verified.sums, Sums::Plain(sums) if sums.len() == 256));
-                let geometry = Geometry { units: 16, ..Geometry::divide(1 << 30, 0).unwrap() };
+                let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
                 (0..16).for_each(|unit| device.corrupt(geometry.unit_offset(unit) + 5 * 4096 + 17));
             }
         };

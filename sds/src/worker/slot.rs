@@ -13,43 +13,43 @@ use crate::{
 
 /// One placement group's replica on this device.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct LocalReplica {
     pub(super) core: Pg<Payload>,
     /// The configuration last passed to the replication core.
     pub(super) config: Option<Arc<PgConfig>>,
     pub(super) joiners: Vec<pflex_proto::ids::Member>,
     /// In-flight store changes, each with the replication core's ticket.
     pub(super) tickets: VecDeque<(store::Ticket, EffectTicket)>,
-    pub(super) last_asked: store::Ticket,
+    pub(super) last_submitted: store::Ticket,
     pub(super) durable: store::Ticket,
     /// The store refused a change. No further changes of this PG are submitted until the core clears the failure (S4).
     pub(super) failed: bool,
-    pub(super) last_core: EffectTicket,
+    pub(super) last_core_ticket: EffectTicket,
     pub(super) journal: JournalSpans,
 }
 
-impl Slot {
+impl LocalReplica {
     pub(super) fn new(core: Pg<Payload>) -> Self {
         Self {
             core,
             config: None,
             joiners: Vec::new(),
             tickets: VecDeque::new(),
-            last_asked: store::Ticket::default(),
+            last_submitted: store::Ticket::default(),
             durable: store::Ticket::default(),
             failed: false,
-            last_core: EffectTicket::default(),
+            last_core_ticket: EffectTicket::default(),
             journal: JournalSpans::default(),
         }
     }
 
     /// Returns the slot of a child PG split off this one. All of this PG's changes must be durable.
-    pub(super) fn half(&self, core: Pg<Payload>) -> Self {
+    pub(super) fn child(&self, core: Pg<Payload>) -> Self {
         Self { failed: self.failed, ..Self::new(core) }
     }
 
     /// Records that store changes up to `through` are durable. Returns the core's newest durable ticket if it advanced.
-    pub(super) fn durable(&mut self, through: store::Ticket) -> Option<EffectTicket> {
+    pub(super) fn mark_durable(&mut self, through: store::Ticket) -> Option<EffectTicket> {
         self.durable = self.durable.max(through);
         let mut reached = None;
         while let Some((_, core)) = self.tickets.front().filter(|(asked, _)| *asked <= self.durable) {
@@ -62,7 +62,7 @@ impl Slot {
     /// Marks all in-flight changes as failed. Returns the core's ticket for the first of them.
     pub(super) fn fail(&mut self) -> EffectTicket {
         self.failed = true;
-        let first = self.tickets.front().map_or(EffectTicket(self.last_core.0 + 1), |(_, core)| *core);
+        let first = self.tickets.front().map_or(EffectTicket(self.last_core_ticket.0 + 1), |(_, core)| *core);
         self.tickets.clear();
         first
     }
@@ -83,12 +83,12 @@ mod tests {
             incarnation: pflex_proto::ids::Incarnation(1),
         };
         let leases = replication::Leases::new(own, replication::Time(0));
-        let mut slot = Slot::new(Pg::new(PgId::default(), own, Default::default(), &leases));
-        slot.tickets.extend([(store::Ticket(5), EffectTicket(1)), (store::Ticket(9), EffectTicket(2))]);
-        assert_eq!(slot.durable(store::Ticket(4)), None);
-        assert_eq!(slot.durable(store::Ticket(8)), Some(EffectTicket(1)));
-        assert_eq!(slot.durable(store::Ticket(8)), None);
-        assert_eq!(slot.fail(), EffectTicket(2));
-        assert_eq!(slot.durable(store::Ticket(20)), None, "what failed is never durable");
+        let mut replica = LocalReplica::new(Pg::new(PgId::default(), own, Default::default(), &leases));
+        replica.tickets.extend([(store::Ticket(5), EffectTicket(1)), (store::Ticket(9), EffectTicket(2))]);
+        assert_eq!(replica.mark_durable(store::Ticket(4)), None);
+        assert_eq!(replica.mark_durable(store::Ticket(8)), Some(EffectTicket(1)));
+        assert_eq!(replica.mark_durable(store::Ticket(8)), None);
+        assert_eq!(replica.fail(), EffectTicket(2));
+        assert_eq!(replica.mark_durable(store::Ticket(20)), None, "what failed is never durable");
     }
 }

@@ -2,7 +2,7 @@
 //! effect.
 //!
 //! One map brings the larger count and the next epoch of every PG. Until the running checkpoint is over and no change
-//! waits for one, the PGs carry on as if the map had arrived later ([`Unsorted`]). Then the replication cores give up
+//! waits for one, the PGs carry on as if the map had arrived later ([`PendingSplit`]). Then the replication cores give up
 //! their roles. Once their changes are durable, the event loop waits for one small commit in which the store splits.
 //! Each child PG inherits its parent's state. Only then are the new configurations applied: the old primary has
 //! stopped, and every chunk is found in the right PG.
@@ -12,16 +12,16 @@ use std::{collections::BTreeSet, time::Instant};
 use pflex_common::map::PoolInfo;
 use pflex_proto::ids::PgId;
 
-use super::{env::Env, memory::Memory, placement::Placement, scrub::Scrub};
-use crate::store::{self, RememberedConfig, Sorting, Store};
+use super::{env::Env, memory::PersistedConfigs, placement::ConfigStager, scrub::ScrubScheduler};
+use crate::store::{self, PersistedConfig, PoolPgCount, Store};
 
 /// How the map's PG count compares with the store's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Due {
+pub(super) enum PgCountComparison {
     /// The counts match.
-    Nothing,
+    Equal,
     /// The map has more PGs, so the store must split.
-    Sort(Sorting),
+    Split(PoolPgCount),
     /// The map has fewer PGs: it predates the split, or comes from a restored backup that does (S19).
     OldMap,
 }
@@ -29,83 +29,84 @@ pub(super) enum Due {
 /// Checkpoints to wait for before the PGs pause for a split even though changes are still waiting: the one that is
 /// running, and one that the changes waiting then may need. Each takes a second or more on a slow disk, and replicas on
 /// faster devices wait for this one.
-const PATIENT_ROUNDS: u64 = 2;
+const MAX_CHECKPOINTS_BEFORE_PAUSE: u64 = 2;
 
 /// A pending PG split.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Unsorted {
-    into: Sorting,
+pub(super) struct PendingSplit {
+    into: PoolPgCount,
     /// The checkpoint count at which the PGs pause at the latest.
-    by_round: u64,
+    deadline_checkpoint: u64,
     /// The PGs are paused.
     paused: bool,
 }
 
-impl Unsorted {
+impl PendingSplit {
     /// Returns whether the PGs should pause now.
     const fn is_due(&self, quiet: bool, rounds: u64) -> bool {
-        quiet || rounds >= self.by_round
+        quiet || rounds >= self.deadline_checkpoint
     }
 }
 
 /// The progress of this device's PG split, if one is pending.
 #[derive(Debug, Default)]
 pub(super) struct PgSplit {
-    unsorted: Option<Unsorted>,
+    pending: Option<PendingSplit>,
 }
 
 impl PgSplit {
     /// Schedules a split for when it will take only one commit. A split that was already `waiting` keeps its progress.
-    pub(super) fn schedule(&mut self, store: &mut Store, into: Sorting, waiting: Option<Unsorted>) {
-        let by_round = store.stats().checkpoints + PATIENT_ROUNDS;
-        self.unsorted = Some(Unsorted { into, ..waiting.unwrap_or(Unsorted { into, by_round, paused: false }) });
-        store.expect_sort(true);
+    pub(super) fn schedule(&mut self, store: &mut Store, into: PoolPgCount, waiting: Option<PendingSplit>) {
+        let deadline_checkpoint = store.stats().checkpoints + MAX_CHECKPOINTS_BEFORE_PAUSE;
+        self.pending =
+            Some(PendingSplit { into, ..waiting.unwrap_or(PendingSplit { into, deadline_checkpoint, paused: false }) });
+        store.set_split_pending(true);
     }
 
     /// Cancels the pending split and returns it.
-    pub(super) fn cancel(&mut self, store: &mut Store) -> Option<Unsorted> {
-        store.expect_sort(false);
-        self.unsorted.take()
+    pub(super) fn cancel(&mut self, store: &mut Store) -> Option<PendingSplit> {
+        store.set_split_pending(false);
+        self.pending.take()
     }
 
     /// Returns whether the PGs are paused for a split, during which no chunk can be scrubbed.
     pub(super) fn is_paused(&self) -> bool {
-        self.unsorted.is_some_and(|unsorted| unsorted.paused)
+        self.pending.is_some_and(|pending| pending.paused)
     }
 
     /// Schedules a further split that directly follows one, while the PGs are still paused.
-    pub(super) fn schedule_paused(&mut self, store: &mut Store, into: Sorting) {
-        let by_round = store.stats().checkpoints;
-        self.schedule(store, into, Some(Unsorted { into, by_round, paused: true }));
+    pub(super) fn schedule_paused(&mut self, store: &mut Store, into: PoolPgCount) {
+        let deadline_checkpoint = store.stats().checkpoints;
+        self.schedule(store, into, Some(PendingSplit { into, deadline_checkpoint, paused: true }));
     }
 
     pub(super) const fn is_pending(&self) -> bool {
-        self.unsorted.is_some()
+        self.pending.is_some()
     }
 
     /// Returns whether purging and merging may submit changes. They also wait for a split: a PG whose deletion
     /// completed would receive a post-split configuration too early.
     pub(super) fn allows_background_work(&self, store: &Store) -> bool {
-        store.stats().waiting_changes == 0 && store.poison().is_none() && self.unsorted.is_none()
+        store.stats().waiting_changes == 0 && store.poison().is_none() && self.pending.is_none()
     }
 
     /// Returns the next step of a pending split; `None` if there is nothing to do yet. A failed store is split after
     /// the device is reopened.
     pub(super) fn next_step(&mut self, store: &Store) -> Option<SplitStep> {
-        let unsorted = self.unsorted.filter(|_| store.poison().is_none())?;
-        if unsorted.paused {
+        let pending = self.pending.filter(|_| store.poison().is_none())?;
+        if pending.paused {
             return Some(SplitStep::AwaitRest);
         }
-        if !unsorted.is_due(store.is_quiet(), store.stats().checkpoints) {
+        if !pending.is_due(store.is_checkpoint_idle(), store.stats().checkpoints) {
             return None;
         }
-        self.unsorted = Some(Unsorted { paused: true, ..unsorted });
+        self.pending = Some(PendingSplit { paused: true, ..pending });
         Some(SplitStep::PausePgs)
     }
 
     /// Ends the wait of the paused PGs once all their changes are durable. Returns the split to execute.
-    pub(super) fn take_if_at_rest(&mut self, store: &Store) -> Option<Sorting> {
-        self.unsorted.take_if(|_| store.is_at_rest()).map(|unsorted| unsorted.into)
+    pub(super) fn take_if_at_rest(&mut self, store: &Store) -> Option<PoolPgCount> {
+        self.pending.take_if(|_| store.is_quiesced()).map(|pending| pending.into)
     }
 }
 
@@ -119,71 +120,72 @@ pub(super) enum SplitStep {
 
 /// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
 /// rejoin them.
-pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> Due {
-    let said = |pool: &PoolInfo| Sorting { pool: pool.id, pg_count: pool.pg_count };
+pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> PgCountComparison {
+    let said = |pool: &PoolInfo| PoolPgCount { pool: pool.id, pg_count: pool.pg_count };
     let others = env
         .map
         .pools
         .values()
         .map(said)
-        .filter(|into| store.sorting_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
+        .filter(|into| store.pg_count_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
     let pool = env.map.devices.get(&env.own.device).and_then(|device| device.pool);
-    let Some(pool) = pool.and_then(|pool| env.map.pools.get(&pool)) else { return Due::Nothing };
+    let Some(pool) = pool.and_then(|pool| env.map.pools.get(&pool)) else { return PgCountComparison::Equal };
     let into = said(pool);
-    match (store.sorting_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
-        (Some(known), _) if known.pg_count > into.pg_count => Due::OldMap,
-        (_, Some(first)) => Due::Sort(first),
-        (Some(known), None) if known == into && store.sorting() == Some(into) => Due::Nothing,
-        (Some(_) | None, None) => Due::Sort(into),
+    match (store.pg_count_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
+        (Some(known), _) if known.pg_count > into.pg_count => PgCountComparison::OldMap,
+        (_, Some(first)) => PgCountComparison::Split(first),
+        (Some(known), None) if known == into && store.pg_count() == Some(into) => PgCountComparison::Equal,
+        (Some(_) | None, None) => PgCountComparison::Split(into),
     }
 }
 
 /// A split that is being executed.
 pub(super) struct SplitPlan {
-    into: Sorting,
+    into: PoolPgCount,
     /// The PG count before the split.
     from: u32,
     /// PGs that already exist here. They are not children of this split, and keep their own state.
     existing: BTreeSet<PgId>,
-    child_rows: Vec<(PgId, RememberedConfig)>,
+    child_rows: Vec<(PgId, PersistedConfig)>,
     begun: Instant,
     chunks: u64,
 }
 
 impl SplitPlan {
-    pub(super) fn new(env: &Env, store: &Store, memory: &Memory, into: Sorting) -> Self {
-        let existing = store.groups().chain(memory.rows().map(|(pg, _)| pg)).collect();
+    pub(super) fn new(env: &Env, store: &Store, configs: &PersistedConfigs, into: PoolPgCount) -> Self {
+        let existing = store.pg_ids().chain(configs.rows().map(|(pg, _)| pg)).collect();
         // A store without a recorded PG count has the count that the pool was created with.
         let first = env.map.pools.get(&into.pool).map_or(into.pg_count, |pool| pool.first_pg_count);
-        let from = store.sorting_of(into.pool).map_or(first, |known| known.pg_count);
-        let child_rows = memory.child_rows(into, from);
+        let from = store.pg_count_of(into.pool).map_or(first, |known| known.pg_count);
+        let child_rows = configs.child_rows(into, from);
         Self { into, from, existing, child_rows, begun: Instant::now(), chunks: store.stats().chunks }
     }
 
     /// Reassigns the store's chunks and persists the children's configuration rows, in one commit.
     pub(super) async fn split_store(&self, store: &mut Store) -> Result<Vec<store::Durable>, store::Poison> {
-        store.sort(self.into, self.from, &self.child_rows).await
+        store.split_pgs(self.into, self.from, &self.child_rows).await
     }
 
     /// Gives each child PG its parent's state, after the store has been split.
-    pub(super) fn split_pgs(self, store: &Store, scrub: &mut Scrub, placement: Placement<'_>) {
+    pub(super) fn split_pgs(self, store: &Store, scrub: &mut ScrubScheduler, placement: ConfigStager<'_>) {
         let Self { into, from, existing, child_rows, begun, chunks } = self;
-        let Placement { env, links, pgs, memory, departed, .. } = placement;
-        memory.adopt(child_rows);
-        let parents = pgs.ids().chain(pgs.recovered_ids()).copied().chain(departed.groups());
+        let ConfigStager { env, links, pgs, configs, stale_replicas, .. } = placement;
+        configs.add_persisted_rows(child_rows);
+        let parents = pgs.ids().chain(pgs.recovered_ids()).copied().chain(stale_replicas.pgs());
         let parents: BTreeSet<PgId> = parents.filter(|pg| pg.pool == into.pool && pg.index.0 < from).collect();
         for pg in parents {
-            for child in into.halves(pg, from).filter(|child| !existing.contains(child)) {
+            for child in into.children(pg, from).filter(|child| !existing.contains(child)) {
                 pgs.split_off(store, links, pg, child, into);
                 // A partially deleted replica splits into partially deleted children, which have no row. This includes
                 // a parent whose data is all gone but whose replication core has not been told yet.
-                if !memory.has_row(child) && (store.report(child).is_some() || departed.withholds(pg)) {
-                    departed.is_rest(child);
+                if !configs.has_row(child) && (store.report(child).is_some() || stale_replicas.is_partially_deleted(pg))
+                {
+                    stale_replicas.mark_partially_deleted(child);
                 }
             }
             pgs.reload_recovered(store, pg);
         }
-        scrub.sorted(into, from);
+        scrub.on_pg_split(into, from);
         if from < into.pg_count {
             let took_ms = begun.elapsed().as_millis();
             tracing::info!(device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "PG split finished");
@@ -206,9 +208,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        device::{Fault, FaultyDevice, Injected, OpKind},
+        device::{Fault, FaultEffect, FaultyDevice, OpKind},
         replication::{Body, Event, Message, RoleName, Round},
-        store::{BlockRange, Client, Lane, OrderedWrite, Origin, RememberedConfig, Run, Store, StoreConfig},
+        store::{BlockRange, Client, Lane, OrderedWrite, Origin, PersistedConfig, Run, Store, StoreConfig},
         worker::{testing, worker::Worker},
     };
 
@@ -244,7 +246,7 @@ mod tests {
             let pg = pg(pg_of(VtreeId(5), ChunkIndex(n), 2).0);
             store.apply(write(pg, chunk(n), 3, n)).unwrap();
         }
-        let known = RememberedConfig {
+        let known = PersistedConfig {
             generation: ClusterGeneration(1),
             epoch: Epoch(3),
             primary: Some(DeviceId(1)),
@@ -253,7 +255,7 @@ mod tests {
             volatility: VolatilityId(1),
             served: true,
         };
-        store.remember(&[(pg(0), known)], Box::new(|result| result.unwrap()));
+        store.persist_configs(&[(pg(0), known)], Box::new(|result| result.unwrap()));
         store.close().await.unwrap();
         (device, meta)
     }
@@ -284,26 +286,26 @@ mod tests {
         .unwrap()
     }
 
-    async fn take(worker: &mut Worker, map: ClusterMap) {
+    async fn apply_map(worker: &mut Worker, map: ClusterMap) {
         worker.on_map(Arc::new(map));
         worker.advance_split().await;
         // The in-memory disk commits at once.
         worker.on_configs_persisted(Ok(()));
-        worker.decide();
+        worker.run_cores();
     }
 
     #[tokio::test]
-    async fn halves_go_on_from_what_the_whole_knew_and_half_a_copy_makes_two_of_them() {
+    async fn child_pgs_inherit_their_parents_state_including_a_partial_deletion() {
         let double = async {
             let (device, meta) = disk().await;
             let (config, _reports) = testing::config(device.clone(), &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
             let own = worker.env.own;
-            take(&mut worker, map(2, 4, own)).await;
+            apply_map(&mut worker, map(2, 4, own)).await;
             assert_eq!(
-                worker.store.sorting(),
-                Some(Sorting { pool: PoolId(1), pg_count: 2 }),
+                worker.store.pg_count(),
+                Some(PoolPgCount { pool: PoolId(1), pg_count: 2 }),
                 "it learned how many there were"
             );
             assert!(matches!(worker.pgs[&pg(0)].core.status().role, RoleName::Opening { .. }));
@@ -312,9 +314,9 @@ mod tests {
             let early = Message { from, to: own, pg: pg(2), epoch: Epoch(5), body: Body::Collect { round: Round(1) } };
             worker.pgs.get_or_create(&worker.links, pg(2));
             worker.pgs.push(pg(2), Event::Message(early));
-            worker.decide();
+            worker.run_cores();
 
-            take(&mut worker, map(8, 5, own)).await;
+            apply_map(&mut worker, map(8, 5, own)).await;
             let in_group = |count, index| {
                 (1..=CHUNKS).filter(|n| pg_of(VtreeId(5), ChunkIndex(*n), count).0 == index).collect::<Vec<_>>()
             };
@@ -323,10 +325,14 @@ mod tests {
                 let found: BTreeMap<u64, ()> =
                     worker.store.versions(pg(index), None).iter().map(|entry| (entry.chunk.index.0, ())).collect();
                 assert_eq!(found.into_keys().collect::<Vec<_>>(), here, "group {index}");
-                let is_rest = index % 2 == 1;
-                assert_eq!(worker.departed.withholds(pg(index)), is_rest, "group {index}");
-                assert_eq!(worker.memory.has_row(pg(index)), !is_rest, "group {index}");
-                if is_rest {
+                let is_partially_deleted = index % 2 == 1;
+                assert_eq!(
+                    worker.stale_replicas.is_partially_deleted(pg(index)),
+                    is_partially_deleted,
+                    "group {index}"
+                );
+                assert_eq!(worker.configs.has_row(pg(index)), !is_partially_deleted, "group {index}");
+                if is_partially_deleted {
                     continue;
                 }
                 let status = worker.pgs[&pg(index)].core.status();
@@ -347,43 +353,43 @@ mod tests {
                 drop(worker.store.durable().await);
             }
             worker.advance_split().await;
-            assert_eq!(worker.store.sorting().unwrap().pg_count, 16);
+            assert_eq!(worker.store.pg_count().unwrap().pg_count, 16);
             worker.on_configs_persisted(Ok(()));
-            worker.decide();
+            worker.run_cores();
             assert_eq!(
                 worker.pgs[&pg(0)].core.status().epoch,
                 Epoch(5),
                 "half of a group acts in nothing of the whole's"
             );
             worker.on_configs_persisted(Ok(()));
-            worker.decide();
+            worker.run_cores();
             assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8));
-            assert!(worker.departed.withholds(pg(9)), "half of what is gone is gone");
+            assert!(worker.stale_replicas.is_partially_deleted(pg(9)), "half of what is gone is gone");
             // A map with the PG count from before the split.
-            assert_eq!(worker.env.counters.trouble(), None);
-            take(&mut worker, map(4, 9, own)).await;
+            assert_eq!(worker.env.counters.warning(), None);
+            apply_map(&mut worker, map(4, 9, own)).await;
             assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8), "nothing of it is followed");
-            let why = worker.env.counters.trouble().expect("a beat says why");
+            let why = worker.env.counters.warning().expect("a beat says why");
             assert!(why.contains("more placement groups"), "{why}");
-            take(&mut worker, map(16, 10, own)).await;
-            assert_eq!((worker.env.counters.trouble(), worker.pgs[&pg(0)].core.status().epoch), (None, Epoch(10)));
+            apply_map(&mut worker, map(16, 10, own)).await;
+            assert_eq!((worker.env.counters.warning(), worker.pgs[&pg(0)].core.status().epoch), (None, Epoch(10)));
         };
         tokio::task::LocalSet::new().run_until(double).await;
     }
 
     #[tokio::test]
-    async fn a_device_whose_disk_is_slow_goes_on_until_it_can_sort_and_answers_while_it_waits() {
+    async fn a_slow_disk_keeps_serving_until_it_can_split_and_the_loop_stays_responsive() {
         let double = async {
             let (device, meta) = disk().await;
             let device = FaultyDevice::new(device);
-            let delay = |kind| device.inject(Fault { kind, after: 0, within: None, injected: Injected::Delay });
+            let delay = |kind| device.inject(Fault { kind, after: 0, within: None, effect: FaultEffect::Delay });
             let (config, _reports) = testing::config(device.clone(), &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
             let own = worker.env.own;
-            take(&mut worker, map(2, 4, own)).await;
+            apply_map(&mut worker, map(2, 4, own)).await;
             let role = |worker: &Worker| worker.pgs[&pg(0)].core.status().role;
-            let count = |worker: &Worker| worker.store.sorting().map(|sorting| sorting.pg_count);
+            let count = |worker: &Worker| worker.store.pg_count().map(|sorting| sorting.pg_count);
             let change = |worker: &mut Worker, sequence| {
                 let n = (1..=CHUNKS).find(|n| pg_of(VtreeId(5), ChunkIndex(*n), 2).0 == 0).unwrap();
                 // Small enough for the journal.
@@ -398,9 +404,9 @@ mod tests {
                 drop(worker.store.durable().await);
             }
             delay(OpKind::Write);
-            worker.store.use_rest();
-            worker.store.use_rest();
-            assert!(!worker.store.is_quiet(), "a checkpoint runs, and the disk takes its time");
+            worker.store.housekeeping();
+            worker.store.housekeeping();
+            assert!(!worker.store.is_checkpoint_idle(), "a checkpoint runs, and the disk takes its time");
 
             worker.on_map(Arc::new(map(8, 5, own)));
             assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
@@ -417,34 +423,38 @@ mod tests {
             assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
             assert_eq!((count(&worker), role(&worker)), (Some(2), RoleName::Outside), "nothing new is taken on");
             worker.on_tick();
-            worker.decide();
+            worker.run_cores();
 
             device.release();
             let durable = worker.store.durable().await;
             worker.on_durable(durable);
             worker.advance_split().await;
             worker.on_configs_persisted(Ok(()));
-            worker.decide();
+            worker.run_cores();
             assert_eq!((count(&worker), worker.pgs[&pg(0)].core.status().epoch), (Some(8), Epoch(6)));
         };
         tokio::task::LocalSet::new().run_until(double).await;
     }
 
     #[tokio::test]
-    async fn a_disk_that_is_never_quiet_is_sorted_all_the_same() {
+    async fn a_disk_that_is_never_idle_is_still_split() {
         let double = async {
             let (device, meta) = disk().await;
             let (config, _reports) = testing::config(device, &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
             let own = worker.env.own;
-            take(&mut worker, map(2, 4, own)).await;
+            apply_map(&mut worker, map(2, 4, own)).await;
             worker.on_map(Arc::new(map(4, 5, own)));
-            let unsorted = worker.split.unsorted.unwrap();
-            assert!(!unsorted.is_due(false, unsorted.by_round - 1), "the checkpoint that ran, and one more");
-            assert!(unsorted.is_due(false, unsorted.by_round) && unsorted.is_due(true, 0));
+            let pending = worker.split.pending.unwrap();
+            assert!(!pending.is_due(false, pending.deadline_checkpoint - 1), "the checkpoint that ran, and one more");
+            assert!(pending.is_due(false, pending.deadline_checkpoint) && pending.is_due(true, 0));
             worker.on_map(Arc::new(map(8, 6, own)));
-            assert_eq!(worker.split.unsorted.unwrap().by_round, unsorted.by_round, "another map does not begin anew");
+            assert_eq!(
+                worker.split.pending.unwrap().deadline_checkpoint,
+                pending.deadline_checkpoint,
+                "another map does not begin anew"
+            );
         };
         tokio::task::LocalSet::new().run_until(double).await;
     }

@@ -5,12 +5,12 @@ use pflex_common::{clock::MonotonicTime, map::ClusterMap};
 use super::{
     clients::ClientIo,
     env::Env,
-    orphans::{self, Orphans, PURGE_BATCH},
+    orphans::{self, DeletedVolumeGc, PURGE_BATCH},
     pg_table::PgTable,
 };
 use crate::store::Store;
 
-impl Orphans {
+impl DeletedVolumeGc {
     /// Scans for the data of deleted volumes, and drops their operation ids and sessions.
     pub(super) fn scan_store(
         &mut self,
@@ -20,12 +20,12 @@ impl Orphans {
         clients: &mut ClientIo,
         now: MonotonicTime,
     ) {
-        let kept = self.keeps();
-        self.sweep(now, &env.map, &store.vtrees());
-        if let Some(keeps) = self.keeps().filter(|keeps| kept.as_ref() != Some(keeps)) {
+        let kept = self.unknown_volumes_warning();
+        self.scan(now, &env.map, &store.vtrees());
+        if let Some(keeps) = self.unknown_volumes_warning().filter(|keeps| kept.as_ref() != Some(keeps)) {
             tracing::warn!(device = %env.own.device, "{keeps}");
         }
-        if !orphans::trusts(&env.map) {
+        if !orphans::is_map_trusted(&env.map) {
             return;
         }
         let deleted = |volume| env.map.is_deleted(volume);
@@ -36,11 +36,11 @@ impl Orphans {
 
     /// Deletes one batch of chunks of a deleted volume. Returns `false` if no volume is waiting to be purged.
     pub(super) fn purge_batch(&mut self, env: &Env, store: &mut Store) -> bool {
-        let Some(tree) = self.next(&env.map) else { return false };
+        let Some(tree) = self.next_to_purge(&env.map) else { return false };
         match store.trim_tree(tree, PURGE_BATCH) {
             Ok(0) => {
                 tracing::info!(device = %env.own.device, volume = %tree, "freed the space of a deleted volume");
-                self.purged(tree);
+                self.mark_purged(tree);
             }
             Ok(_) => {}
             Err(error) => {
@@ -62,12 +62,12 @@ impl Orphans {
             // ever restored.
             let is_gone = |tree| env.map.is_deleted(id) || env.map.is_tree_deleted(tree);
             if let Some(old) = before.volumes.get(&id).filter(|old| is_gone(old.vtree)) {
-                self.doom(old.vtree);
+                self.schedule_purge(old.vtree);
             }
         }
         // Purge the partial copy left by a cancelled move.
         for (_, moving) in before.moves().filter(|(_, moving)| env.map.is_tree_deleted(moving.to_tree)) {
-            self.doom(moving.to_tree);
+            self.schedule_purge(moving.to_tree);
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
 /// Returns a formatted disk of SDS `n` with `units` units.
 pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let cluster = CLUSTER;
-    let geometry = Geometry { units, ..Geometry::divide(1 << 30, 0).unwrap() };
+    let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() };
     let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
     let uuid = DeviceUuid::from_bytes([n + 1; 16]);
     let format = FormatConfig { cluster, sds: SdsId(n.into()), uuid, journal_bytes: Some(0) };
@@ -71,7 +71,7 @@ pub(super) fn config_of(
         opened,
         opened_at: MonotonicTime::now(),
         registered: Revision(1),
-        departed_grace: std::time::Duration::ZERO,
+        stale_replica_grace: std::time::Duration::ZERO,
         busy_poll: std::time::Duration::from_micros(BUSY_POLL_US),
         tls: TlsContext::plaintext(),
         reports,

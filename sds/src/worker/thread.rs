@@ -31,7 +31,7 @@ pub(crate) struct WorkerConfig {
     /// The revision of the map that has this registration.
     pub(crate) registered: Revision,
     /// How long a stale replica is kept.
-    pub(crate) departed_grace: Duration,
+    pub(crate) stale_replica_grace: Duration,
     /// How long the thread polls for the next event before it sleeps.
     pub(crate) busy_poll: Duration,
     pub(crate) tls: TlsContext,

@@ -18,32 +18,32 @@ use tokio::{
 };
 
 use super::{
-    census::Census,
+    census::UsageAccounting,
     clients::ClientIo,
     command::Command,
     connection::Incoming,
-    connections::{Connections, Inboxes, Party},
+    connections::{Connections, Inboxes, RemoteEnd},
     cuts::{Barriers, answer_data_query},
-    deaths::{self, Deaths},
-    departed::{self, Departed, RowDeleted},
+    deaths::{self, DeadPeerDetector},
+    departed::{self, RowDeleted, StaleReplicaGc},
     env::Env,
-    gathering::Gathering,
+    gathering::GroupCommit,
     handle::DeviceCounters,
     handshake::accept,
-    heads::Heads,
-    known_trees::KnownTrees,
+    heads::HeadLayers,
+    known_trees::PersistedTrees,
     links::{LinkContext, LinkUp, Links},
-    memory::Memory,
-    merging::Merging,
-    moves::{Moves, target::on_source_frame},
-    orphans::{Orphans, SWEEP_EVERY},
+    memory::PersistedConfigs,
+    merging::LayerMerger,
+    moves::{VolumeMoves, target::on_source_frame},
+    orphans::{DeletedVolumeGc, GC_SCAN_INTERVAL},
     pg_table::PgTable,
-    polling::Polling,
-    reads::{Fetched, ReadCompletions},
-    renewal::Renewal,
+    polling::BusyPoll,
+    reads::{ReadCompletion, ReadCompletions},
+    renewal::LeaseRenewal,
     requests::{RequestContext, Requests},
-    resync::Resync,
-    scrub::Scrub,
+    resync::ResyncThrottle,
+    scrub::ScrubScheduler,
     sorting::PgSplit,
     thread::WorkerConfig,
 };
@@ -55,11 +55,11 @@ use crate::{
 };
 
 /// Maximum number of frames processed before the loop checks its other sources.
-const BATCH: usize = 64;
+const MAX_BATCH: usize = 64;
 /// Interval between scans for stale replicas, and other housekeeping.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// How often token uses go to the MDM.
-const USES_EVERY: Duration = Duration::from_secs(5);
+const TOKEN_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The event loop of one device's data thread. It owns the components and lends each what it needs. The fields are
 /// visible for the other two files of dispatch and for tests; no component refers to this type.
@@ -72,36 +72,36 @@ pub(super) struct Worker {
     pub(super) clients: ClientIo,
     pub(super) requests: Requests,
     pub(super) links: Links,
-    pub(super) renewal: Renewal,
-    pub(super) deaths: Deaths,
-    pub(super) memory: Memory,
-    pub(super) heads: Heads,
+    pub(super) renewal: LeaseRenewal,
+    pub(super) dead_peers: DeadPeerDetector,
+    pub(super) configs: PersistedConfigs,
+    pub(super) heads: HeadLayers,
     pub(super) barriers: Barriers,
-    pub(super) merging: Merging,
-    pub(super) census: Census,
-    pub(super) moves: Moves,
-    pub(super) resync: Resync,
-    pub(super) scrub: Scrub,
+    pub(super) merger: LayerMerger,
+    pub(super) usage: UsageAccounting,
+    pub(super) moves: VolumeMoves,
+    pub(super) resync: ResyncThrottle,
+    pub(super) scrub: ScrubScheduler,
     pub(super) split: PgSplit,
-    pub(super) orphans: Orphans,
-    pub(super) departed: Departed,
-    lanes: Lanes,
-    polling: Polling,
-    last_uses: MonotonicTime,
-    last_sweep: MonotonicTime,
-    last_look: MonotonicTime,
+    pub(super) deleted_volumes: DeletedVolumeGc,
+    pub(super) stale_replicas: StaleReplicaGc,
+    receivers: Receivers,
+    busy_poll: BusyPoll,
+    last_token_report: MonotonicTime,
+    last_gc_scan: MonotonicTime,
+    last_housekeeping: MonotonicTime,
 }
 
 /// The receiving ends of the event loop's channels.
-struct Lanes {
+struct Receivers {
     commands: mpsc::Receiver<Command>,
     incoming: Inboxes,
-    fetched: mpsc::UnboundedReceiver<Fetched>,
+    read_completions: mpsc::UnboundedReceiver<ReadCompletion>,
     links: mpsc::Receiver<LinkUp>,
     refused: mpsc::Receiver<Member>,
     /// Unbounded, but has one message per map with changes, and maps arrive one at a time.
-    remembered: mpsc::UnboundedReceiver<Result<(), MetaError>>,
-    forgotten: mpsc::UnboundedReceiver<RowDeleted>,
+    configs_persisted: mpsc::UnboundedReceiver<Result<(), MetaError>>,
+    rows_deleted: mpsc::UnboundedReceiver<RowDeleted>,
 }
 
 impl Worker {
@@ -109,11 +109,13 @@ impl Worker {
         let (connections, incoming) = Connections::new();
         let (fetched, fetched_receiver) = mpsc::unbounded_channel();
         let (links, link_receiver) = Links::new(config.cluster, config.own, config.tls);
-        let (deaths, refused) = Deaths::new();
-        let (memory, remembered) = Memory::new(config.opened.configs.clone(), KnownTrees::new(config.opened.trees));
+        let (dead_peers, refused) = DeadPeerDetector::new();
+        let (configs, configs_persisted) =
+            PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees));
         let data = config.opened.pgs.iter().map(|report| report.pg);
-        let rests = departed::rests(data, config.opened.configs.iter().map(|(pg, _)| *pg));
-        let (departed, forgotten) = Departed::new(config.own.device, config.registered, config.departed_grace, rests);
+        let partially_deleted = departed::partially_deleted_pgs(data, config.opened.configs.iter().map(|(pg, _)| *pg));
+        let (stale_replicas, rows_deleted) =
+            StaleReplicaGc::new(config.own.device, config.registered, config.stale_replica_grace, partially_deleted);
         let opened_at = Time(u64::try_from(config.opened_at.since_boot().as_nanos()).unwrap_or(u64::MAX));
         Self {
             env: Env {
@@ -133,32 +135,32 @@ impl Worker {
             clients: ClientIo::new(config.cluster, config.own),
             requests: Requests::default(),
             links,
-            renewal: Renewal::default(),
-            deaths,
-            memory,
-            heads: Heads::default(),
+            renewal: LeaseRenewal::default(),
+            dead_peers,
+            configs,
+            heads: HeadLayers::default(),
             barriers: Barriers::default(),
-            merging: Merging::default(),
-            census: Census::default(),
-            moves: Moves::default(),
-            resync: Resync::default(),
-            scrub: Scrub::default(),
+            merger: LayerMerger::default(),
+            usage: UsageAccounting::default(),
+            moves: VolumeMoves::default(),
+            resync: ResyncThrottle::default(),
+            scrub: ScrubScheduler::default(),
             split: PgSplit::default(),
-            orphans: Orphans::default(),
-            departed,
-            lanes: Lanes {
+            deleted_volumes: DeletedVolumeGc::default(),
+            stale_replicas,
+            receivers: Receivers {
                 commands,
                 incoming,
-                fetched: fetched_receiver,
+                read_completions: fetched_receiver,
                 links: link_receiver,
                 refused,
-                remembered,
-                forgotten,
+                configs_persisted,
+                rows_deleted,
             },
-            polling: Polling::new(config.busy_poll),
-            last_uses: MonotonicTime::now(),
-            last_sweep: MonotonicTime::now(),
-            last_look: MonotonicTime::now(),
+            busy_poll: BusyPoll::new(config.busy_poll),
+            last_token_report: MonotonicTime::now(),
+            last_gc_scan: MonotonicTime::now(),
+            last_housekeeping: MonotonicTime::now(),
         }
     }
 
@@ -166,63 +168,63 @@ impl Worker {
     pub(super) async fn run(mut self) {
         let mut tick = tokio::time::interval(limits::TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut peer_frames, mut client_frames) = (Vec::with_capacity(BATCH), Vec::with_capacity(BATCH));
-        let mut fetched = Vec::with_capacity(BATCH);
-        let mut gathering = Gathering::default();
+        let (mut peer_frames, mut client_frames) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
+        let mut fetched = Vec::with_capacity(MAX_BATCH);
+        let mut gathering = GroupCommit::default();
         let stopped = loop {
-            if gathering.is_overdue(self.store.may_gather()) {
-                self.store.end_gathering();
+            if gathering.is_overdue(self.store.may_batch()) {
+                self.store.end_batching();
             }
-            let may_gather = self.store.may_gather();
+            let may_gather = self.store.may_batch();
             // A full journal stops new client requests at their sockets, nothing else (S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
             let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
-            let pause = self.renewal.pause().into_iter().chain(gate).min();
+            let pause = self.renewal.time_until_round().into_iter().chain(gate).min();
             tokio::select! {
                 biased;
-                command = self.lanes.commands.recv() => match command {
+                command = self.receivers.commands.recv() => match command {
                     Some(Command::Stop(done)) => break Some(done),
                     None => break None,
                     Some(command) => self.on_command(command),
                 },
-                durable = poll_fn(|context| self.store.poll_gathering(context)) => self.on_durable(durable),
-                _ = self.lanes.incoming.peers.recv_many(&mut peer_frames, BATCH) => self.on_incoming(&mut peer_frames),
-                _ = self.lanes.fetched.recv_many(&mut fetched, BATCH) => {
-                    self.polling.note_event();
+                durable = poll_fn(|context| self.store.poll_batching(context)) => self.on_durable(durable),
+                _ = self.receivers.incoming.peers.recv_many(&mut peer_frames, MAX_BATCH) => self.on_incoming(&mut peer_frames),
+                _ = self.receivers.read_completions.recv_many(&mut fetched, MAX_BATCH) => {
+                    self.busy_poll.note_event();
                     for fetched in fetched.drain(..) {
                         self.disk_reader().on_completion(fetched);
-                        self.decide();
+                        self.run_cores();
                     }
                 }
-                Some(link) = self.lanes.links.recv() => {
+                Some(link) = self.receivers.links.recv() => {
                     let (links, mut cx) = self.link_io();
                     links.on_link(&mut cx, link);
                 }
-                Some(member) = self.lanes.refused.recv() => {
-                    self.deaths.on_refused(&self.env, &self.links, &mut self.pgs, member);
+                Some(member) = self.receivers.refused.recv() => {
+                    self.dead_peers.on_refused(&self.env, &self.links, &mut self.pgs, member);
                 }
-                Some(result) = self.lanes.remembered.recv() => self.on_configs_persisted(result),
-                Some(forgotten) = self.lanes.forgotten.recv() => {
-                    self.departed.on_row_deleted(&mut self.store, &mut self.pgs, forgotten);
+                Some(result) = self.receivers.configs_persisted.recv() => self.on_configs_persisted(result),
+                Some(forgotten) = self.receivers.rows_deleted.recv() => {
+                    self.stale_replicas.on_row_deleted(&mut self.store, &mut self.pgs, forgotten);
                 }
-                _ = self.lanes.incoming.clients.recv_many(&mut client_frames, BATCH), if takes_clients => {
+                _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if takes_clients => {
                     self.on_incoming(&mut client_frames);
                 }
                 _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::task::yield_now(), if self.moves.has_work() => {}
-                () = gathering.read_sockets(), if may_gather => self.store.end_gathering(),
-                () = self.polling.keep_awake() => {}
+                () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
+                () = self.busy_poll.keep_awake() => {}
             }
-            self.settle();
+            self.finish_iteration();
             self.advance_split().await;
-            self.env.counters.turns.fetch_add(1, Ordering::Relaxed);
+            self.env.counters.loop_iterations.fetch_add(1, Ordering::Relaxed);
         };
         self.stop(stopped).await;
     }
 
     async fn stop(mut self, done: Option<oneshot::Sender<()>>) {
-        self.requests.accounts().report(&self.env);
+        self.requests.token_usage().report(&self.env);
         self.connections.close_all();
         self.links.stop();
         if let Err(poison) = self.store.close().await {
@@ -241,11 +243,11 @@ impl Worker {
                 accept(links, &mut cx, accepted);
             }
             Command::Map(map) => self.on_map(map),
-            Command::Stamp { term, log_time, at } => self.env.log_time.observe(term, log_time, at),
+            Command::LogTime { term, log_time, at } => self.env.log_time.observe(term, log_time, at),
             Command::Secrets(secrets) => self.clients.set_secrets(&self.env, secrets),
-            Command::Cut(order, leader) => self.on_barrier_order(&order, leader),
+            Command::Barrier(order, leader) => self.on_barrier_order(&order, leader),
             Command::FindData(query, leader) => answer_data_query(&self.env, &self.store, &self.heads, query, &leader),
-            Command::TreesInForce(reported) => self.merging.hear(reported),
+            Command::TreesInForce(reported) => self.merger.set_reported_revisions(reported),
             Command::Scrub(order) => self.scrub.set_order(order),
             Command::ProposalRejected { pg, expected_epoch } => {
                 self.pgs.push(pg, Event::ProposalRejected { expected_epoch });
@@ -266,8 +268,8 @@ impl Worker {
             match incoming {
                 Incoming::Frame(id, frame) => self.on_frame(id, frame),
                 Incoming::Closed(id, error) => {
-                    if error.as_ref().is_none_or(deaths::closed_by_peer) {
-                        self.deaths.suspect(&self.env, &self.connections, id);
+                    if error.as_ref().is_none_or(deaths::is_closed_by_peer) {
+                        self.dead_peers.suspect(&self.env, &self.connections, id);
                     }
                     if let Some(error) = error {
                         tracing::debug!(
@@ -277,47 +279,47 @@ impl Worker {
                         );
                     }
                     match self.connections.close(id) {
-                        Some(Party::Sdc { .. }) => self.clients.on_closed(id),
-                        Some(party) => self.links.on_closed(&self.env, &mut self.pgs, id, party),
+                        Some(RemoteEnd::Sdc { .. }) => self.clients.on_closed(id),
+                        Some(remote) => self.links.on_closed(&self.env, &mut self.pgs, id, remote),
                         None => {}
                     }
                 }
             }
             // Run the cores after each frame: a session opened by one frame admits the next.
-            self.decide();
+            self.run_cores();
         }
     }
 
     fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
         // Drop frames of a connection that was closed locally meanwhile, like those still in its socket.
-        let Some(party) = self.connections.get(id).map(|connection| connection.party) else { return };
+        let Some(remote) = self.connections.get(id).map(|connection| connection.remote) else { return };
         // Leases are renewed on an idle device too, so they must not trigger busy polling.
-        if !matches!(party, Party::Lease(_)) {
-            self.polling.note_event();
+        if !matches!(remote, RemoteEnd::Lease(_)) {
+            self.busy_poll.note_event();
         }
-        match party {
-            Party::Sdc { sdc, process } => {
+        match remote {
+            RemoteEnd::Sdc { sdc, process } => {
                 let (clients, requests, mut cx) = self.client_io();
                 if let Some(reply) = clients.on_frame(requests, &mut cx, id, (sdc, process), frame) {
-                    self.decide();
+                    self.run_cores();
                     reply.send(&mut self.connections);
                 }
             }
-            Party::Replication(member) => {
+            RemoteEnd::Replication(member) => {
                 self.links.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
             }
-            Party::Lease(member) => {
+            RemoteEnd::Lease(member) => {
                 if let Err(why) =
                     self.renewal.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
                 {
                     self.links.drop_peer(&self.env, &mut self.connections, &mut self.pgs, id, member, &why);
                 }
             }
-            Party::MoveSource => {
+            RemoteEnd::MoveSource => {
                 let (_, requests, mut cx) = self.client_io();
                 on_source_frame(requests, &mut cx, id, &frame);
             }
-            Party::MoveTarget(_) => self.moves.on_target_frame(&self.env, &frame),
+            RemoteEnd::MoveTarget(_) => self.moves.on_target_frame(&self.env, &frame),
         }
     }
 
@@ -327,38 +329,38 @@ impl Worker {
         let (_, requests, mut cx) = self.client_io();
         requests.cancel_expired(&mut cx);
         self.renewal.tick(now);
-        if now.since(self.last_uses) >= USES_EVERY {
-            self.last_uses = now;
-            self.requests.accounts().report(&self.env);
+        if now.since(self.last_token_report) >= TOKEN_REPORT_INTERVAL {
+            self.last_token_report = now;
+            self.requests.token_usage().report(&self.env);
         }
-        if now.since(self.last_sweep) >= SWEEP_EVERY {
-            self.last_sweep = now;
-            self.orphans.scan_store(&self.env, &mut self.store, &mut self.pgs, &mut self.clients, now);
+        if now.since(self.last_gc_scan) >= GC_SCAN_INTERVAL {
+            self.last_gc_scan = now;
+            self.deleted_volumes.scan_store(&self.env, &mut self.store, &mut self.pgs, &mut self.clients, now);
         }
-        if now.since(self.last_look) >= LOOK_EVERY {
-            self.last_look = now;
-            self.store.look_for_space();
-            self.store.use_rest();
-            self.departed.scan(&self.env, &mut self.store, &self.pgs, &mut self.memory, &self.resync, now);
-            self.merging.compact(&mut self.store, &self.resync, &self.split);
+        if now.since(self.last_housekeeping) >= HOUSEKEEPING_INTERVAL {
+            self.last_housekeeping = now;
+            self.store.retry_preallocation();
+            self.store.housekeeping();
+            self.stale_replicas.scan(&self.env, &mut self.store, &self.pgs, &mut self.configs, &self.resync, now);
+            self.merger.compact(&mut self.store, &self.resync, &self.split);
         }
         self.collect_garbage();
-        self.merging.report_trees(&self.env, &self.heads, &mut self.requests);
-        self.merging.agree_on_trees(&self.env, &self.heads, &self.pgs);
-        self.merging.tick(&mut self.store, &self.pgs, &self.resync, &self.split);
-        self.census.tick(&self.env, &self.store, &self.heads, &mut self.merging);
+        self.merger.report_trees(&self.env, &self.heads, &mut self.requests);
+        self.merger.agree_on_trees(&self.env, &self.heads, &self.pgs);
+        self.merger.tick(&mut self.store, &self.pgs, &self.resync, &self.split);
+        self.usage.tick(&self.env, &self.store, &self.heads, &mut self.merger);
         self.moves.tick(&self.env);
         self.scrub.tick(&self.env, &self.store, &mut self.pgs, &self.split);
         self.publish();
     }
 
     /// Runs the cores until no events are left, then flushes the sockets. Called after every event.
-    pub(super) fn settle(&mut self) {
-        self.decide();
+    pub(super) fn finish_iteration(&mut self) {
+        self.run_cores();
         self.advance_barriers();
         self.advance_moves();
         self.grant_resync_permits();
-        if self.renewal.is_wanted() {
+        if self.renewal.is_scheduled() {
             let now = MonotonicTime::now();
             self.renewal.request_leases(&self.env, &self.links, &mut self.connections, &mut self.pgs, now);
         }
@@ -368,13 +370,13 @@ impl Worker {
     }
 
     /// Passes all queued events to the replication cores and executes their effects.
-    pub(super) fn decide(&mut self) {
+    pub(super) fn run_cores(&mut self) {
         let mut effects: Vec<Effect<Payload>> = Vec::new();
         while let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) {
             for effect in effects.drain(..) {
                 self.execute(pg, effect);
             }
-            self.resync.note(pg, demand);
+            self.resync.set_demand(pg, demand);
         }
     }
 
@@ -383,9 +385,9 @@ impl Worker {
         let now = self.env.time();
         while let Some(pg) = self.resync.grant(now) {
             self.pgs.push(pg, Event::SyncPermit);
-            self.decide();
+            self.run_cores();
             // Waiting client requests take priority over the next chunk.
-            if !self.lanes.incoming.clients.is_empty() {
+            if !self.receivers.incoming.clients.is_empty() {
                 return;
             }
         }
@@ -393,13 +395,20 @@ impl Worker {
 
     pub(super) fn on_durable(&mut self, durable: Result<Vec<store::Durable>, store::Poison>) {
         if durable.is_ok() {
-            self.polling.note_event();
+            self.busy_poll.note_event();
         }
         self.pgs.on_durable(durable);
     }
 
     pub(super) fn publish(&mut self) {
-        super::publish::publish(&self.env, &self.store, &self.pgs, &self.requests, &mut self.resync, &self.orphans);
+        super::publish::publish(
+            &self.env,
+            &self.store,
+            &self.pgs,
+            &self.requests,
+            &mut self.resync,
+            &self.deleted_volumes,
+        );
     }
 
     /// Borrows the components of client IO.
@@ -410,7 +419,7 @@ impl Worker {
 
     /// Borrows the components that take a new link into service.
     fn link_io(&mut self) -> (&mut Links, LinkContext<'_>) {
-        let Self { links, env, connections, pgs, deaths, renewal, .. } = self;
-        (links, LinkContext { env, connections, pgs, deaths, renewal })
+        let Self { links, env, connections, pgs, dead_peers, renewal, .. } = self;
+        (links, LinkContext { env, connections, pgs, dead_peers, renewal })
     }
 }

@@ -9,9 +9,9 @@ use pflex_proto::{
     ids::{ChunkId, ChunkIndex, LayerId},
 };
 
-use super::{env::Env, heads::Heads, pg_table::PgTable};
+use super::{env::Env, heads::HeadLayers, pg_table::PgTable};
 use crate::{
-    admission::{Authority, Intent, Refused},
+    admission::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
     store::Store,
 };
@@ -21,22 +21,22 @@ pub(super) fn find_zeros(
     env: &Env,
     store: &Store,
     pgs: &PgTable,
-    heads: &mut Heads,
+    heads: &mut HeadLayers,
     io: &IoHeader,
     chunks: u32,
-    authority: &Authority,
-) -> Result<ZerosReply, Refused> {
+    authorization: &Authorization,
+) -> Result<ZerosReply, AdmissionError> {
     let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
     let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
         return Err((RefusalCode::BadRange, format!("invalid range: {chunks} chunks from {}", io.chunk)).into());
     };
-    let now = env.surroundings();
-    let volume = authority.is_in_force(now)?;
+    let now = env.auth_context();
+    let volume = authorization.check_valid(now)?;
     let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
     // A token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
     // check one byte.
     let pg = env.map.pg_of(volume, ChunkIndex(last)).unwrap_or(io.pg);
-    authority.allows(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, Intent::Write, now)?;
+    authorization.check_io(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, IoIntent::Write, now)?;
     let mut reply = ZerosReply::default();
     // A failed store's tables are ahead of its disk and cannot be trusted.
     if store.poison().is_some() {
@@ -45,23 +45,23 @@ pub(super) fn find_zeros(
     // If writes to the range are being held, report no zeros: the client then sends the writes, and they wait.
     let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
     let Some(head) = heads.head_for(&env.map, &whole_last, true) else { return Ok(reply) };
-    let has_data = |place| match &head.view {
-        None => store.has_unit(place),
-        Some(view) => store.place(place).is_some_and(|place| place.first_data(view, 0).is_some()),
+    let has_data = |stack| match &head.view {
+        None => store.has_unit(stack),
+        Some(view) => store.stack(stack).is_some_and(|stack| stack.first_data(view, 0).is_some()),
     };
     let time = env.time();
     for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {
         let chunk = ChunkId { layer: LayerId(0), ..chunk };
-        let slot = env.map.pg_of(volume, chunk.index).and_then(|pg| pgs.get(&pg));
+        let replica = env.map.pg_of(volume, chunk.index).and_then(|pg| pgs.get(&pg));
         let found = || {
             let entry = store.chunk(chunk)?;
             Some(ChunkEntry { chunk, version: entry.version })
         };
-        if let Some(slot) = slot
+        if let Some(replica) = replica
             && !has_data(chunk)
-            && slot.core.reads_zeros(time, pgs.leases(), found())
+            && replica.core.reads_zeros(time, pgs.leases(), found())
         {
-            reply.note(nth);
+            reply.insert(nth);
         }
     }
     Ok(reply)
@@ -98,7 +98,7 @@ mod tests {
         worker
     }
 
-    fn lead(worker: &mut Worker) {
+    fn make_primary(worker: &mut Worker) {
         let config = CoreConfig {
             pg: PG,
             epoch: Epoch(1),
@@ -107,7 +107,7 @@ mod tests {
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,
-            to_activate: false,
+            needs_activation: false,
         };
         worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
         // Long after any lease of an earlier incarnation has expired.
@@ -137,7 +137,7 @@ mod tests {
         ChunkId { vtree: VtreeId(1), index: ChunkIndex(index), ..ChunkId::default() }
     }
 
-    fn ask(worker: &mut Worker, first: u64, chunks: u32) -> Result<Vec<u32>, RefusalCode> {
+    fn query(worker: &mut Worker, first: u64, chunks: u32) -> Result<Vec<u32>, RefusalCode> {
         let io = IoHeader {
             session: SessionId(1),
             session_sequence: 1,
@@ -154,25 +154,25 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_names_chunks_without_data_whose_last_write_is_everywhere() {
+    fn a_primary_reports_empty_chunks_whose_last_write_is_committed() {
         let mut worker = worker();
-        assert_eq!(ask(&mut worker, 0, 8), Ok(vec![]), "nobody knows yet who leads");
-        lead(&mut worker);
-        assert_eq!(ask(&mut worker, 0, 8), Ok((0..8).collect()));
+        assert_eq!(query(&mut worker, 0, 8), Ok(vec![]), "nobody knows yet who leads");
+        make_primary(&mut worker);
+        assert_eq!(query(&mut worker, 0, 8), Ok((0..8).collect()));
         write(&mut worker, 3, 1, Run::data(BlockRange::new(0, 1).unwrap(), vec![1; 4096].into()));
         write(&mut worker, 5, 2, Run::zeros(BlockRange::WHOLE));
-        assert_eq!(ask(&mut worker, 0, 8), Ok(vec![0, 1, 2, 4, 6, 7]), "3 has data, and 5 is not committed");
-        assert_eq!(ask(&mut worker, 4, 3), Ok(vec![0, 2]));
+        assert_eq!(query(&mut worker, 0, 8), Ok(vec![0, 1, 2, 4, 6, 7]), "3 has data, and 5 is not committed");
+        assert_eq!(query(&mut worker, 4, 3), Ok(vec![0, 2]));
         let chunks = worker.store.stats().chunks;
         assert_eq!(chunks, 2, "asking leaves nothing");
     }
 
     #[test]
-    fn ranges_that_are_none_or_leave_the_volume_are_refused() {
+    fn empty_or_out_of_bounds_ranges_are_refused() {
         let mut worker = worker();
-        lead(&mut worker);
+        make_primary(&mut worker);
         for (first, chunks) in [(0, 0), (0, 9), (7, 2), (1, u32::MAX), (u64::MAX, 2), (0, MAX_ZEROS_CHUNKS + 1)] {
-            assert_eq!(ask(&mut worker, first, chunks), Err(RefusalCode::BadRange), "{chunks} from {first}");
+            assert_eq!(query(&mut worker, first, chunks), Err(RefusalCode::BadRange), "{chunks} from {first}");
         }
     }
 }

@@ -30,7 +30,7 @@ impl Archive {
                 Failure::new(Exit::Conflict, format!("{} exists", path.display())).remedy("choose another file name")
             );
         }
-        let file = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(|error| unwritten(path, error))?;
+        let file = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(|error| write_failure(path, error))?;
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         Ok(Self { path: path.to_owned(), tar, missing: Vec::new() })
     }
@@ -50,7 +50,7 @@ impl Archive {
         header.set_mtime(wall_ms() / 1_000);
         // The host name in the path lets bundles of several hosts be unpacked side by side.
         let name = format!("pflex-support-{}/{name}", host::name());
-        self.tar.append_data(&mut header, name, text.as_bytes()).map_err(|error| unwritten(&self.path, error))
+        self.tar.append_data(&mut header, name, text.as_bytes()).map_err(|error| write_failure(&self.path, error))
     }
 
     /// Completes the archive. Returns its size and the names of the missing parts.
@@ -61,11 +61,11 @@ impl Archive {
             file.as_file().sync_all()?;
             file.persist_noclobber(&self.path)?.metadata()
         });
-        let bytes = closed.map_err(|error| unwritten(&self.path, error))?.len();
+        let bytes = closed.map_err(|error| write_failure(&self.path, error))?.len();
         Ok((bytes, self.missing.into_iter().map(|(name, _)| name).collect()))
     }
 }
 
-fn unwritten(path: &Path, error: io::Error) -> Failure {
+fn write_failure(path: &Path, error: io::Error) -> Failure {
     Failure::io(format!("write {}", path.display()), error)
 }

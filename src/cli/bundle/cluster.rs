@@ -9,15 +9,15 @@ use pflex_common::net::{Endpoint, TlsContext, fetch_page};
 use pflex_proto::pb::Component;
 use tokio::process::Command;
 
-use super::{Archive, Part, Tool, output_of};
+use super::{Archive, CommandEnv, Part, output_of};
 use crate::{
-    cli::{cluster::fetch, vitals},
+    cli::{cluster::fetch_status, vitals},
     client::{Freshness, Session},
     console::Console,
     error::{Exit, Failure},
 };
 
-const STATE: [&str; 17] = [
+const STATE_COMMANDS: [&str; 17] = [
     "status",
     "cluster status",
     "cluster authority list",
@@ -46,13 +46,13 @@ const CONSOLE_SERIES: [&str; 6] = [
     "latency_p99_us",
 ];
 /// The MDMs keep one sample per minute for a day.
-const MOST_SAMPLES: u64 = 1_440;
+const MAX_SAMPLES: u64 = 1_440;
 /// Pages are fetched concurrently and with a timeout, so a rack that is down delays the bundle by only seconds.
-const PAGES_AT_ONCE: usize = 32;
-const PAGE_LIMIT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_PAGES: usize = 32;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn collect(archive: &mut Archive, since: Duration, tool: &Tool) -> Result<(), Failure> {
-    let (session, fresh, components) = match reach(tool).await {
+pub(super) async fn collect(archive: &mut Archive, since: Duration, env: &CommandEnv) -> Result<(), Failure> {
+    let (session, fresh, components) = match connect(env).await {
         Ok(reached) => reached,
         Err(failure) => return archive.add("cluster", Err(failure.to_string())),
     };
@@ -60,61 +60,64 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, tool: &Tool)
         archive
             .add("leader", Err("the cluster has no leader; the state was read from one MDM and may be stale".into()))?;
     }
-    let state = STATE.map(|words| (format!("cluster/{}.json", words.replace(' ', "-")), words.to_owned()));
-    let samples = (since.as_secs() / 60).clamp(1, MOST_SAMPLES);
+    let state = STATE_COMMANDS.map(|words| (format!("cluster/{}.json", words.replace(' ', "-")), words.to_owned()));
+    let samples = (since.as_secs() / 60).clamp(1, MAX_SAMPLES);
     let history = [
         ("cluster/events.json".to_owned(), format!("event list --limit 4096 --since {}ms", since.as_millis())),
         ("metrics/history.json".to_owned(), format!("health history --limit {samples}")),
     ];
     for (name, words) in state.into_iter().chain(history) {
-        archive.add(&name, own_command(&words, fresh, tool).await)?;
+        archive.add(&name, run_subcommand(&words, fresh, env).await)?;
     }
 
     let wanted = components.iter().flat_map(|one| [(one, "health", "json"), (one, "metrics", "txt")]);
     let pages = stream::iter(wanted).map(|(one, path, extension)| async move {
-        (format!("{path}/{}/{}.{extension}", vitals::kind(one), one.name), page(one, path, &tool.tls).await)
+        (
+            format!("{path}/{}/{}.{extension}", vitals::kind(one), one.name),
+            fetch_component_page(one, path, &env.tls).await,
+        )
     });
-    let mut pages = pages.buffer_unordered(PAGES_AT_ONCE);
+    let mut pages = pages.buffer_unordered(MAX_CONCURRENT_PAGES);
     while let Some((name, part)) = pages.next().await {
         archive.add(&name, part)?;
     }
-    let console = console(session, since, tool).await;
+    let console = fetch_console_data(session, since, env).await;
     archive.add("metrics/console.json", console.map_err(|failure| failure.to_string()))
 }
 
 /// Fetches the components from the leader, or from any MDM if there is no leader.
-async fn reach(tool: &Tool) -> Result<(Session, Freshness, Vec<Component>), Failure> {
-    let session = tool.session()?;
-    let (fresh, status) = match fetch(&session, Freshness::Linearizable).await {
+async fn connect(env: &CommandEnv) -> Result<(Session, Freshness, Vec<Component>), Failure> {
+    let session = env.session()?;
+    let (fresh, status) = match fetch_status(&session, Freshness::Linearizable).await {
         Err(failure) if matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut) => {
-            (Freshness::Stale, fetch(&session, Freshness::Stale).await?)
+            (Freshness::Stale, fetch_status(&session, Freshness::Stale).await?)
         }
         answer => (Freshness::Linearizable, answer?),
     };
     Ok((session, fresh, status.components))
 }
 
-async fn own_command(words: &str, fresh: Freshness, tool: &Tool) -> Part {
+async fn run_subcommand(words: &str, fresh: Freshness, env: &CommandEnv) -> Part {
     let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
     command.args(words.split(' ')).args(["-o", "json"]).args(fresh.is_stale().then_some("--stale"));
-    command.args(tool.target.mdm.iter().map(|mdm| format!("--mdm={mdm}")));
-    command.args(tool.target.context.iter().map(|context| format!("--context={context}")));
-    command.args(tool.options.timeout.map(|timeout| format!("--timeout={}ms", timeout.as_millis())));
+    command.args(env.target.mdm.iter().map(|mdm| format!("--mdm={mdm}")));
+    command.args(env.target.context.iter().map(|context| format!("--context={context}")));
+    command.args(env.options.timeout.map(|timeout| format!("--timeout={}ms", timeout.as_millis())));
     output_of(&mut command).await
 }
 
-async fn page(component: &Component, path: &str, tls: &TlsContext) -> Part {
+async fn fetch_component_page(component: &Component, path: &str, tls: &TlsContext) -> Part {
     let addresses = component.addresses.clone().unwrap_or_default();
     let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };
     let endpoint: Endpoint = address.parse().map_err(|_| "it has never registered")?;
-    match tokio::time::timeout(PAGE_LIMIT, fetch_page(&endpoint, &format!("/{path}"), tls)).await {
+    match tokio::time::timeout(PAGE_TIMEOUT, fetch_page(&endpoint, &format!("/{path}"), tls)).await {
         Ok(answer) => answer.map(|(_, body)| body).map_err(|error| format!("{endpoint}: {error}")),
         Err(_) => Err(format!("{endpoint} did not answer")),
     }
 }
 
-async fn console(session: Session, since: Duration, tool: &Tool) -> Result<Vec<u8>, Failure> {
-    let console = Console::of(session, None, &tool.target)?;
+async fn fetch_console_data(session: Session, since: Duration, env: &CommandEnv) -> Result<Vec<u8>, Failure> {
+    let console = Console::resolve(session, None, &env.target)?;
     let mut all = serde_json::json!({"alerts": console.get("list alerts", "alerts").await?});
     for series in CONSOLE_SERIES {
         all[series] =

@@ -9,12 +9,12 @@ use std::{
 use pflex_common::{clock::wall_ms, host};
 use tokio::process::Command;
 
-use super::{Archive, Args, Part, Tool, output_of, redact};
+use super::{Archive, Args, CommandEnv, Part, output_of, redact};
 use crate::{daemon::Role, error::Failure, local, text_file, units::format_time};
 
 /// Only the tail of each log is collected: days of normal operation, yet small enough to send.
-const MOST_LOG_BYTES: u64 = 16 << 20;
-const MOST_JOURNAL_LINES: u32 = 100_000;
+const MAX_LOG_BYTES: u64 = 16 << 20;
+const MAX_JOURNAL_LINES: u32 = 100_000;
 
 const PROGRAMS: [(&str, &str, &[&str]); 3] = [
     ("host/disks.txt", "lsblk", &["--output", "NAME,SIZE,TYPE,ROTA,MODEL,MOUNTPOINT"]),
@@ -22,7 +22,7 @@ const PROGRAMS: [(&str, &str, &[&str]); 3] = [
     ("host/network.txt", "ip", &["-stats", "address"]),
 ];
 
-pub(super) async fn collect(archive: &mut Archive, args: &Args, tool: &Tool) -> Result<(), Failure> {
+pub(super) async fn collect(archive: &mut Archive, args: &Args, env: &CommandEnv) -> Result<(), Failure> {
     let about =
         format!("pflex {}\ncollected {}\n{:#?}\n", env!("CARGO_PKG_VERSION"), format_time(wall_ms()), host::info());
     archive.add("host/version.txt", Ok(about.into()))?;
@@ -30,21 +30,21 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, tool: &Tool) -> 
         archive.add(name, output_of(Command::new(program).args(arguments)).await)?;
     }
 
-    let local = tool.target.members(&tool.tls).ok().and_then(|members| local::directory_of(&members.mdm));
+    let local = env.target.members(&env.tls).ok().and_then(|members| local::directory_of(&members.mdm));
     let processes = local.and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
     let processes: Vec<PathBuf> = processes.map(|entry| entry.path()).collect();
     let packaged = Role::ALL.into_iter().flat_map(|role| [role.system_config(), role.joined_config()]);
     let configs = packaged.chain(processes.iter().map(|dir| dir.join("config.toml")));
     for path in configs.filter(|path| path.exists()).chain(args.config.iter().cloned()) {
-        archive.add(&name_in("config", &path), configuration(&path))?;
+        archive.add(&archive_path("config", &path), read_redacted_config(&path))?;
     }
     let logs = processes.iter().map(|dir| dir.join("log"));
     for path in logs.filter(|path| path.exists()).chain(args.log.iter().cloned()) {
-        archive.add(&name_in("logs", &path), tail(&path).map_err(|error| error.to_string()))?;
+        archive.add(&archive_path("logs", &path), tail(&path).map_err(|error| error.to_string()))?;
     }
 
     for unit in Role::ALL.into_iter().filter(|role| role.system_config().exists()).map(Role::unit) {
-        let (since, lines) = (format!("--since=-{}s", args.since.as_secs()), format!("--lines={MOST_JOURNAL_LINES}"));
+        let (since, lines) = (format!("--since=-{}s", args.since.as_secs()), format!("--lines={MAX_JOURNAL_LINES}"));
         // With --since, only --reverse makes --lines keep the newest.
         let journal = ["--unit", &unit, &since, &lines, "--reverse", "--output=short-iso"];
         let newest_first = output_of(Command::new("journalctl").args(journal)).await;
@@ -57,11 +57,11 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, tool: &Tool) -> 
 }
 
 /// Places the file's absolute path under `folder`, so that archive names are unique.
-fn name_in(folder: &str, path: &Path) -> String {
+fn archive_path(folder: &str, path: &Path) -> String {
     format!("{folder}{}", fs::canonicalize(path).unwrap_or_else(|_| Path::new("/").join(path)).display())
 }
 
-fn configuration(path: &Path) -> Part {
+fn read_redacted_config(path: &Path) -> Part {
     let text = text_file::read("configuration", path).map_err(|failure| failure.to_string())?;
     let table =
         text.parse().map_err(|_| "not valid TOML, so its secrets cannot be redacted; see `pflex config check`")?;
@@ -70,8 +70,8 @@ fn configuration(path: &Path) -> Part {
 
 fn tail(path: &Path) -> io::Result<Vec<u8>> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
-    let skipped = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MOST_LOG_BYTES)))?;
-    file.take(MOST_LOG_BYTES).read_to_end(&mut bytes)?;
+    let skipped = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_LOG_BYTES)))?;
+    file.take(MAX_LOG_BYTES).read_to_end(&mut bytes)?;
     // Drop a truncated first line: redaction would not recognize half a token.
     let partial = bytes.iter().position(|byte| *byte == b'\n').filter(|_| skipped > 0).map_or(0, |end| end + 1);
     Ok(bytes.split_off(partial))

@@ -13,7 +13,7 @@ use std::{path::PathBuf, process::Stdio, time::Duration};
 use pflex_common::clock::wall_ms;
 use tokio::process::Command;
 
-use super::{Target, Tool};
+use super::{CommandEnv, Target};
 use crate::{
     error::{Failure, one_line},
     output::{Document, Record, Value},
@@ -22,7 +22,7 @@ use crate::{
 use archive::{Archive, Part};
 
 /// Timeout for each external program; `df` hangs on a dead mount.
-const PROGRAM_LIMIT: Duration = Duration::from_secs(60);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "The archive contains the state, events, versions and metrics of the whole cluster, and the\n\
@@ -46,17 +46,17 @@ pub(super) struct Args {
     pub(super) target: Target,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let mut archive = Archive::create(&args.file)?;
-    host::collect(&mut archive, &args, tool).await?;
-    cluster::collect(&mut archive, args.since, tool).await?;
+    host::collect(&mut archive, &args, env).await?;
+    cluster::collect(&mut archive, args.since, env).await?;
     let (bytes, missing) = archive.finish()?;
     if !missing.is_empty() {
         eprintln!("some parts could not be collected; missing.txt in the archive says why");
     }
     let file = args.file.display().to_string();
     let row = Record::new(&file).column("file", "FILE", &file).column("size_bytes", "SIZE", Value::Bytes(bytes));
-    tool.print(&Document::One(row.column("missing", "MISSING", missing)))
+    env.print(&Document::One(row.column("missing", "MISSING", missing)))
 }
 
 /// The time from `--since` until now.
@@ -70,7 +70,7 @@ fn parse_period(text: &str) -> Result<Duration, String> {
 
 /// Returns a program's stdout, even if it exits non-zero: some programs report a bad state that way.
 async fn output_of(command: &mut Command) -> Part {
-    let run = tokio::time::timeout(PROGRAM_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output());
+    let run = tokio::time::timeout(PROGRAM_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = run.await.map_err(|_| "the program timed out")?.map_err(|error| error.to_string())?;
     if output.status.success() || !output.stdout.is_empty() {
         return Ok(output.stdout);

@@ -8,25 +8,25 @@ use toml::{Table, Value};
 const REDACTED: &str = "REDACTED";
 /// Tokens, keys and login codes are `pflex_` plus 80 hex digits. Module and metric names share the prefix.
 const TOKEN_PREFIX: &str = "pflex_";
-const LEAST_TOKEN_DIGITS: usize = 17;
+const MIN_TOKEN_DIGITS: usize = 17;
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "auth"];
 
 /// Redacts pflex tokens and the credentials in URLs.
 pub(super) fn text(text: &str) -> String {
-    let text = blank_after(text, TOKEN_PREFIX, |rest| {
-        Some(rest.bytes().take_while(u8::is_ascii_hexdigit).count()).filter(|digits| *digits >= LEAST_TOKEN_DIGITS)
+    let text = redact_after(text, TOKEN_PREFIX, |rest| {
+        Some(rest.bytes().take_while(u8::is_ascii_hexdigit).count()).filter(|digits| *digits >= MIN_TOKEN_DIGITS)
     });
-    blank_after(&text, "://", |rest| rest.split(['/', '"', ' ', '\n']).next()?.rfind('@'))
+    redact_after(&text, "://", |rest| rest.split(['/', '"', ' ', '\n']).next()?.rfind('@'))
 }
 
 /// Drops comments and redacts the values of keys whose names suggest a secret.
 pub(super) fn configuration(mut table: Table) -> String {
-    table.iter_mut().for_each(|(key, value)| blank(key, value));
+    table.iter_mut().for_each(|(key, value)| redact_value(key, value));
     table.to_string()
 }
 
 /// Redacts text after each `marker`; `secret_bytes` returns how many bytes, if any.
-fn blank_after(text: &str, marker: &str, secret_bytes: impl Fn(&str) -> Option<usize>) -> String {
+fn redact_after(text: &str, marker: &str, secret_bytes: impl Fn(&str) -> Option<usize>) -> String {
     let mut pieces = text.split(marker);
     let mut clean = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
@@ -38,14 +38,14 @@ fn blank_after(text: &str, marker: &str, secret_bytes: impl Fn(&str) -> Option<u
     clean
 }
 
-fn blank(key: &str, value: &mut Value) {
+fn redact_value(key: &str, value: &mut Value) {
     let names_a_file = key.ends_with("_file") && value.as_str().is_some_and(|path| path.starts_with(['/', '~']));
     if !names_a_file && SECRET_WORDS.iter().any(|word| key.to_lowercase().contains(word)) {
         *value = REDACTED.into();
     } else if let Value::Table(table) = value {
-        table.iter_mut().for_each(|(key, value)| blank(key, value));
+        table.iter_mut().for_each(|(key, value)| redact_value(key, value));
     } else if let Value::Array(values) = value {
-        values.iter_mut().for_each(|value| blank(key, value));
+        values.iter_mut().for_each(|value| redact_value(key, value));
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_go_and_what_resembles_them_stays() {
+    fn secrets_are_redacted_and_lookalikes_are_kept() {
         let line = format!("pflex_sds: --join {}@a:1 https://me:p@ss@host/x nbd://h/db@noon", Bearer::new(7, [9; 32]));
         assert_eq!(text(&line), "pflex_sds: --join pflex_REDACTED@a:1 https://REDACTED@host/x nbd://h/db@noon");
 

@@ -7,11 +7,11 @@ use pflex_proto::pb::{
     AuthoritiesRequest, AuthorityRow, DropAuthorityRequest, RotateAuthorityRequest, joining_client::JoiningClient,
 };
 
-use super::Tool;
+use super::CommandEnv;
 use crate::{
     cli::view::ViewArgs,
     client::{Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
     output::{Document, Record, Value},
 };
@@ -47,11 +47,11 @@ pub(in crate::cli) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::List { view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuthoritiesRequest { stale: fresh.is_stale() };
                 let reply = ask!(session, "list authorities", fresh, JoiningClient.authorities(request))?;
@@ -63,14 +63,14 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let request = RotateAuthorityRequest { request: None };
             let reply = change!(session, "rotate the authority", JoiningClient.rotate_authority(request))?;
             let row = Record::new(reply.generation).column("generation", "GENERATION", reply.generation);
-            tool.print(&Document::One(row))
+            env.print(&Document::One(row))
         }
         Verb::Drop { generation, force, confirm: args } => {
             let name = format!("authority {generation}");
             let (what, action) = (format!("drop {name}"), format!("stop trusting {name}"));
             let request = DropAuthorityRequest { request: None, generation, force };
             let remove = async |session: &Session| change!(session, &what, JoiningClient.drop_authority(request));
-            if confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
+            if run_confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
                 eprintln!("{name} is no longer trusted");
             }
             Ok(())

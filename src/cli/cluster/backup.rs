@@ -17,7 +17,7 @@ use pflex_proto::{
 };
 use tokio::time::Instant;
 
-use super::Tool;
+use super::CommandEnv;
 use crate::{
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
@@ -25,35 +25,35 @@ use crate::{
 };
 
 /// Summary of a backup file that was verified to its end.
-pub(super) struct Checked {
+pub(super) struct VerifiedBackup {
     pub(super) head: Head,
     rows: u64,
     bytes: u64,
 }
 
 /// Writes a backup of the cluster's metadata to `path`.
-pub(super) async fn back_up(tool: &Tool, path: &Path, fresh: Freshness) -> Result<(), Failure> {
+pub(super) async fn back_up(env: &CommandEnv, path: &Path, fresh: Freshness) -> Result<(), Failure> {
     let what = format!("back up the cluster to {}", path.display());
     // Fail early. The hard link below is the check that is safe against races.
     if path.exists() {
-        return Err(taken(&what));
+        return Err(already_exists(&what));
     }
-    let session = tool.session()?;
-    let partial = Partial::create(path, &what)?;
+    let session = env.session()?;
+    let partial = PartialFile::create(path, &what)?;
     receive(&session, &what, fresh, &partial.0).await?;
-    let checked = check(&partial.0).map_err(|failure| Failure::new(failure.exit(), format!("{what}: {failure}")))?;
+    let checked = verify(&partial.0).map_err(|failure| Failure::new(failure.exit(), format!("{what}: {failure}")))?;
     match fs::hard_link(&partial.0, path) {
         Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(taken(&what)),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(already_exists(&what)),
         Err(error) => return Err(Failure::io(&what, error)),
     }
     drop(partial);
     durable::sync_parent(path).map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")).cause(error))?;
-    tool.print(&Document::One(record(path, &checked)))
+    env.print(&Document::One(record(path, &checked)))
 }
 
 async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -> Result<(), Failure> {
-    let deadline = Instant::now() + session.timeout().max(super::LONG);
+    let deadline = Instant::now() + session.timeout().max(super::LONG_TIMEOUT);
     let request = BackupRequest { stale: fresh.is_stale() };
     let mut parts = ask!(session, what, fresh, ClusterClient.backup(request))?;
     let mut file = File::options().append(true).open(path).map_err(|error| Failure::io(what, error))?;
@@ -69,7 +69,7 @@ async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -
 }
 
 /// Verifies a backup by reading it to its end.
-pub(super) fn check(path: &Path) -> Result<Checked, Failure> {
+pub(super) fn verify(path: &Path) -> Result<VerifiedBackup, Failure> {
     let what = format!("read backup {}", path.display());
     let file = File::open(path).map_err(|error| Failure::io(&what, error))?;
     let bytes = file.metadata().map_err(|error| Failure::io(&what, error))?.len();
@@ -79,15 +79,15 @@ pub(super) fn check(path: &Path) -> Result<Checked, Failure> {
     while let Some(item) = reader.next_rows().map_err(refused)? {
         rows += item.rows.len() as u64;
     }
-    Ok(Checked { head: reader.head().clone(), rows, bytes })
+    Ok(VerifiedBackup { head: reader.head().clone(), rows, bytes })
 }
 
-fn taken(what: &str) -> Failure {
+fn already_exists(what: &str) -> Failure {
     Failure::new(Exit::Conflict, format!("{what}: the file already exists"))
         .remedy("a backup never overwrites; choose another name")
 }
 
-pub(super) fn record(path: &Path, checked: &Checked) -> Record {
+pub(super) fn record(path: &Path, checked: &VerifiedBackup) -> Record {
     let cluster = ClusterId::from_slice(&checked.head.cluster).map(|id| id.to_string()).unwrap_or_default();
     Record::new(path.display().to_string())
         .column("file", "FILE", path.display().to_string())
@@ -98,9 +98,9 @@ pub(super) fn record(path: &Path, checked: &Checked) -> Record {
 }
 
 /// The temporary file of a backup in progress; deleted on drop.
-struct Partial(PathBuf);
+struct PartialFile(PathBuf);
 
-impl Partial {
+impl PartialFile {
     fn create(path: &Path, what: &str) -> Result<Self, Failure> {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".partial-{}", std::process::id()));
@@ -114,7 +114,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // Failure is harmless: the `.partial` suffix identifies a leftover file.
         drop(fs::remove_file(&self.0));

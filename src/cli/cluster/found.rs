@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use pflex_common::{durable, net::Endpoint};
 use pflex_mdm::{
     authority::PublicKey,
-    daemon::{FIRST, FoundError, Founding, MdmConfig, MdmConfigFile, MemberFile, found},
+    daemon::{BootstrapError, FIRST, InitialCredentials, MdmConfig, MdmConfigFile, MemberFile, bootstrap_secured},
 };
 use pflex_proto::ids::{ClusterId, StoreUuid};
 use rand::RngExt as _;
 use toml::Table;
 use uuid::Uuid;
 
-use super::Tool;
+use super::CommandEnv;
 use crate::{
     context::{self, ContextFile},
-    daemon::{Certificates, MDM_API, MDM_RAFT, make_private, name_certificates},
+    daemon::{Certificates, MDM_API_PORT, MDM_RAFT_PORT, make_private, set_certificate_dir},
     error::{Exit, Failure},
     logins, members,
     output::{Document, Record},
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Omits characters that are easily confused. A password of 24 has about 119 bits of entropy.
-const LETTERS: &[u8] = b"abcdefghjkmnpqrstuvwxyz23456789";
+const PASSWORD_ALPHABET: &[u8] = b"abcdefghjkmnpqrstuvwxyz23456789";
 const PASSWORD_GROUPS: usize = 6;
 const GROUP_LETTERS: usize = 4;
 
@@ -47,15 +47,15 @@ pub(in crate::cli) struct NewCluster {
 
 impl NewCluster {
     /// Creates the cluster. Returns `None` if `--config` was given instead of `--address`.
-    pub(super) async fn begin(self, tool: &Tool) -> Option<Result<(), Failure>> {
+    pub(super) async fn create(self, env: &CommandEnv) -> Option<Result<(), Failure>> {
         let (address, dir) = self.address.zip(self.data_dir)?;
-        Some(begin(tool, &address, &dir, self.user, self.for_service).await)
+        Some(begin(env, &address, &dir, self.user, self.for_service).await)
     }
 }
 
-async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service: bool) -> Result<(), Failure> {
+async fn begin(env: &CommandEnv, address: &str, dir: &Path, user: String, for_service: bool) -> Result<(), Failure> {
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
-    let file = only_member(ClusterId(Uuid::new_v4()), address, &dir)?;
+    let file = single_member_config(ClusterId(Uuid::new_v4()), address, &dir)?;
     let api = file.members[0].api.clone();
     let refuse = |exit, why: String| Failure::new(exit, format!("create a cluster in {}: {why}", dir.display()));
     let path = dir.join("mdm.toml");
@@ -65,13 +65,13 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
     make_private(&dir)?;
     let config = MdmConfig::try_from(file.clone()).map_err(|error| refuse(Exit::Usage, error.to_string()))?;
     let certificates = Certificates::in_data_dir(&dir);
-    let key = PublicKey::of(certificates.own_key()?.public_key_raw());
+    let key = PublicKey::from_bytes(certificates.load_or_create_key()?.public_key_raw());
     let key =
         key.ok_or_else(|| refuse(Exit::Conflict, "the existing private key has an unsupported type".to_owned()))?;
-    let password = password();
-    let founding = Founding { user: user.clone(), password: password.clone(), key };
-    let given = found(&config, founding).await.map_err(|error| {
-        let exit = if matches!(error, FoundError::Daemon(_)) { Exit::Conflict } else { Exit::Failed };
+    let password = generate_password();
+    let founding = InitialCredentials { user: user.clone(), password: password.clone(), key };
+    let given = bootstrap_secured(&config, founding).await.map_err(|error| {
+        let exit = if matches!(error, BootstrapError::Daemon(_)) { Exit::Conflict } else { Exit::Failed };
         refuse(exit, error.to_string()).cause(error)
     })?;
     certificates.write(&given)?;
@@ -83,7 +83,7 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
     members::forget_others(file.cluster, std::slice::from_ref(&api));
     logins::forget_stale(std::slice::from_ref(&api));
     if !for_service {
-        if let Err(failure) = enter(address, api, certificates.dir()) {
+        if let Err(failure) = save_context(address, api, certificates.dir()) {
             eprintln!("warning: cannot add the cluster to your context file: {failure}");
         }
         eprintln!("next: pflex mdm --config {}", path.display());
@@ -94,18 +94,18 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
         .column("dir", "DIRECTORY", dir.display().to_string())
         .column("user", "USER", user)
         .column("password", "PASSWORD", password);
-    tool.print(&Document::One(row))
+    env.print(&Document::One(row))
 }
 
 /// The configuration of a cluster's only MDM, which others reach at `address`.
-pub(super) fn only_member(cluster: ClusterId, address: &str, dir: &Path) -> Result<MdmConfigFile, Failure> {
+pub(super) fn single_member_config(cluster: ClusterId, address: &str, dir: &Path) -> Result<MdmConfigFile, Failure> {
     let endpoint = |port| {
         let parsed = format!("{address}:{port}").parse::<Endpoint>();
         parsed.map_err(|error| {
             Failure::new(Exit::Usage, format!("--address {address}: {error}")).remedy("give a host, without a port")
         })
     };
-    let (api, raft) = (endpoint(MDM_API)?, endpoint(MDM_RAFT)?);
+    let (api, raft) = (endpoint(MDM_API_PORT)?, endpoint(MDM_RAFT_PORT)?);
     if api.is_wildcard() {
         let why = format!("{address} is a wildcard address; give an address that other hosts can reach");
         return Err(Failure::new(Exit::Usage, why));
@@ -125,13 +125,13 @@ pub(super) fn only_member(cluster: ClusterId, address: &str, dir: &Path) -> Resu
 /// Writes the configuration, with the certificates in its data directory.
 pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Failure> {
     let mut table = Table::try_from(file).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
-    name_certificates(&mut table, &Certificates::in_data_dir(&file.data_dir));
+    set_certificate_dir(&mut table, &Certificates::in_data_dir(&file.data_dir));
     let text = format!("# The cluster's first MDM. Add others with `pflex cluster join-token create`.\n{table}");
     durable::replace_private(path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))
 }
 
 /// Makes the new cluster this user's current context.
-fn enter(address: &str, api: Endpoint, tls: &Path) -> Result<(), Failure> {
+fn save_context(address: &str, api: Endpoint, tls: &Path) -> Result<(), Failure> {
     let before = ContextFile::change(&context::path()?, |file| file.set_secured(address, vec![api], tls.to_owned()))?;
     if let Some(before) = before {
         eprintln!("the new cluster is now the current context; use `--context {before}` for the previous one");
@@ -139,10 +139,12 @@ fn enter(address: &str, api: Endpoint, tls: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn password() -> String {
+pub(super) fn generate_password() -> String {
     let mut random = rand::rng();
     let mut group = || -> String {
-        (0..GROUP_LETTERS).map(|_| char::from(LETTERS[random.random_range(0..LETTERS.len())])).collect()
+        (0..GROUP_LETTERS)
+            .map(|_| char::from(PASSWORD_ALPHABET[random.random_range(0..PASSWORD_ALPHABET.len())]))
+            .collect()
     };
     (0..PASSWORD_GROUPS).map(|_| group()).collect::<Vec<_>>().join("-")
 }

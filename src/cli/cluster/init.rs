@@ -10,14 +10,14 @@ use pflex_mdm::{
     raft::StoreError,
 };
 
-use super::{Tool, mdm_file::MdmFile};
+use super::{CommandEnv, mdm_file::MdmFile};
 use crate::{
     error::{Exit, Failure},
     output::{Document, Record},
 };
 
 /// Creates the store of the MDM configured in `config`.
-pub(super) async fn init(tool: &Tool, config: &Path) -> Result<(), Failure> {
+pub(super) async fn init(env: &CommandEnv, config: &Path) -> Result<(), Failure> {
     let file = MdmFile::load(config)?;
     let refuse = |why: String| Failure::new(Exit::Conflict, format!("create a store for {}: {why}", config.display()));
     if file.file.join.is_some() {
@@ -30,7 +30,7 @@ pub(super) async fn init(tool: &Tool, config: &Path) -> Result<(), Failure> {
         let remedy = format!("set the same new id on all MDMs, such as {}", uuid::Uuid::new_v4());
         return Err(Failure::new(Exit::Usage, why).remedy(remedy));
     }
-    if let Some(mdm) = file.who_has_a_leader().await {
+    if let Some(mdm) = file.find_member_with_leader().await {
         let why = format!("the cluster already has a leader, according to the MDM at {mdm}; nothing was changed");
         return Err(refuse(why).remedy("replace an MDM that lost its store with `pflex cluster replace-node`"));
     }
@@ -47,5 +47,5 @@ pub(super) async fn init(tool: &Tool, config: &Path) -> Result<(), Failure> {
         .column("id", "ID", written.id.get())
         .column("cluster_id", "CLUSTER", written.cluster.to_string())
         .column("dir", "DIRECTORY", written.data_dir.display().to_string());
-    tool.print(&Document::One(row))
+    env.print(&Document::One(row))
 }

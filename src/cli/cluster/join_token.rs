@@ -11,11 +11,11 @@ use pflex_proto::{
     },
 };
 
-use super::Tool;
+use super::CommandEnv;
 use crate::{
-    cli::{complete::Of, view::ViewArgs},
+    cli::{complete::NameKind, view::ViewArgs},
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
     output::{Document, Record, Value},
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Lifetime of the token that `certify` creates and uses immediately.
-const MOMENT_MS: u64 = 60_000;
+const CERTIFY_TOKEN_TTL_MS: u64 = 60_000;
 
 /// The role of a joining process.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,10 +78,10 @@ pub(in crate::cli) enum Verb {
         #[arg(long)]
         name: Option<String>,
         /// The protection domain of a server [default: the only domain].
-        #[arg(long, add = Of::Domains.candidates())]
+        #[arg(long, add = NameKind::Domains.candidates())]
         domain: Option<String>,
         /// The fault set of a server [default: none; it fails independently].
-        #[arg(long, add = Of::FaultSets.candidates())]
+        #[arg(long, add = NameKind::FaultSets.candidates())]
         fault_set: Option<String>,
         /// Succeed if a valid token for this role and name already exists. That token cannot be printed again.
         #[arg(long)]
@@ -103,8 +103,8 @@ pub(in crate::cli) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::Create { role, ttl, name, domain, fault_set, if_not_exists } => {
             let name = name.unwrap_or_default();
@@ -112,7 +112,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 token.kind() == role.kind() && token.name == name && token.used_by.is_empty() && token.valid_ms > 0
             };
             if if_not_exists && let Some(token) = rows(&session, Freshness::Linearizable).await?.iter().find(is_it) {
-                return tool.print(&Document::One(record(token)));
+                return env.print(&Document::One(record(token)));
             }
             let request = CreateJoinTokenRequest {
                 request: None,
@@ -126,10 +126,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
             // `-o name` prints exactly the value for `--join`.
             let row = Record::new(&invitation).column("id", "ID", reply.id).column("join", "JOIN", &invitation);
-            tool.print(&Document::One(row))
+            env.print(&Document::One(row))
         }
         Verb::List { view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let tokens = rows(&session, view.freshness()).await?;
                 Ok(Document::List("tokens", tokens.iter().map(record).collect()))
             })
@@ -138,7 +138,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Delete { id, confirm: args } => {
             let (what, request) = (format!("delete join token {id}"), DeleteJoinTokenRequest { request: None, id });
             let delete = async |session: &Session| change!(session, &what, JoiningClient.delete_token(request));
-            if confirmed(&session, args, &format!("remove join token {id}"), &id.to_string(), delete).await?.is_some() {
+            if run_confirmed(&session, args, &format!("remove join token {id}"), &id.to_string(), delete)
+                .await?
+                .is_some()
+            {
                 eprintln!("join token {id} is deleted");
             }
             Ok(())
@@ -152,10 +155,10 @@ async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<JoinTokenRow>, 
 }
 
 /// `pflex cluster certify`: issues certificates to an existing process by joining again under its name.
-pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, tool: &Tool) -> Result<(), Failure> {
-    let (session, what) = (tool.session()?, format!("certify {name}"));
+pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &CommandEnv) -> Result<(), Failure> {
+    let (session, what) = (env.session()?, format!("certify {name}"));
     let certificates = Certificates::at(dir.to_owned());
-    let public_key = certificates.own_key()?.public_key_raw().to_vec();
+    let public_key = certificates.load_or_create_key()?.public_key_raw().to_vec();
     let (kind, name) = (role.kind().into(), name.to_owned());
     // The process must exist, so that a typo does not add a new one. Consoles are not in the topology.
     let request = TopologyRequest { stale: false };
@@ -163,7 +166,8 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, tool: &Tool) 
     if role != RoleArg::Mgmt && !known.iter().any(|component| component.kind == kind && component.name == name) {
         return Err(Failure::new(Exit::NotFound, format!("{what}: the cluster has no {role} of this name")));
     }
-    let request = CreateJoinTokenRequest { kind, name, valid_ms: MOMENT_MS, ..CreateJoinTokenRequest::default() };
+    let request =
+        CreateJoinTokenRequest { kind, name, valid_ms: CERTIFY_TOKEN_TTL_MS, ..CreateJoinTokenRequest::default() };
     let token = change!(session, &what, JoiningClient.create_token(request))?.token;
     let token: JoinToken = token.parse().map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")))?;
     let (token, hosts) = (token.secret.to_string(), certificates.hosts());

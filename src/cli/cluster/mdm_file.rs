@@ -6,8 +6,8 @@ use std::{
 };
 
 use pflex_common::{
-    certificate::Part,
-    net::{Endpoint, Expected, TlsContext},
+    certificate::ProcessRole,
+    net::{Endpoint, ExpectedPeer, TlsContext},
 };
 use pflex_mdm::daemon::{ConfigError, MdmConfig, MdmConfigFile};
 use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Timeout for asking one MDM whether it knows a leader.
-const ASK: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An MDM's configuration, as written and as resolved, and the addresses of the MDMs that it lists.
 pub(super) struct MdmFile {
@@ -26,7 +26,7 @@ pub(super) struct MdmFile {
     pub(super) file: MdmConfigFile,
     /// The certificate directory; `None` without TLS.
     pub(super) tls: Option<PathBuf>,
-    others: Vec<Endpoint>,
+    peers: Vec<Endpoint>,
 }
 
 impl MdmFile {
@@ -37,31 +37,31 @@ impl MdmFile {
     }
 
     /// A configuration that is yet to be written to `path`, with its certificates in its data directory.
-    pub(super) fn unwritten(path: &Path, file: MdmConfigFile) -> Result<Self, Failure> {
+    pub(super) fn from_unsaved(path: &Path, file: MdmConfigFile) -> Result<Self, Failure> {
         let tls = Certificates::in_data_dir(&file.data_dir).dir().to_owned();
         Self::new(path, file, Some(tls))
     }
 
     fn new(path: &Path, file: MdmConfigFile, tls: Option<PathBuf>) -> Result<Self, Failure> {
-        let others = match &file.join {
+        let peers = match &file.join {
             Some(join) => join.mdm.clone(),
             None => file.members.iter().map(|member| member.api.clone()).collect(),
         };
         let refuse = |error: ConfigError| {
             Failure::new(Exit::Usage, format!("configuration {}: {error}", path.display())).cause(error)
         };
-        Ok(Self { resolved: MdmConfig::try_from(file.clone()).map_err(refuse)?, file, tls, others })
+        Ok(Self { resolved: MdmConfig::try_from(file.clone()).map_err(refuse)?, file, tls, peers })
     }
 
     /// Returns a listed MDM that knows a leader, which proves that the cluster is running.
-    pub(super) async fn who_has_a_leader(&self) -> Option<&Endpoint> {
+    pub(super) async fn find_member_with_leader(&self) -> Option<&Endpoint> {
         let tls = TlsContext::plaintext();
         // Best effort: the certificates may be lost, and then MDMs that require TLS do not answer.
         drop(self.tls.as_deref().map(|dir| tls.trust_ca(dir)));
-        for mdm in &self.others {
-            let mut client = ClusterClient::new(mdm.channel_to(Expected::part(Part::Mdm), &tls));
+        for mdm in &self.peers {
+            let mut client = ClusterClient::new(mdm.channel_to(ExpectedPeer::role(ProcessRole::Mdm), &tls));
             let asked = client.status(ClusterStatusRequest { stale: true });
-            let answer = tokio::time::timeout(ASK, asked).await;
+            let answer = tokio::time::timeout(STATUS_TIMEOUT, asked).await;
             if answer.is_ok_and(|answer| answer.is_ok_and(|status| status.into_inner().leader != 0)) {
                 return Some(mdm);
             }

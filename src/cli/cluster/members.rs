@@ -11,10 +11,10 @@ use pflex_proto::pb::{
     AddNodeRequest, ChangeMembersReply, RemoveNodeRequest, ReplaceNodeRequest, cluster_client::ClusterClient,
 };
 
-use super::{LONG, Tool, fetch};
+use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
     client::{Freshness, Session, ask},
-    confirm::{self, ConfirmArgs, confirm_to},
+    confirm::{self, ConfirmArgs, confirm_local},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     units::format_duration,
@@ -40,13 +40,13 @@ impl Addresses {
 
 /// A Raft membership change.
 #[derive(Clone, Debug)]
-pub(in crate::cli) enum Change {
+pub(in crate::cli) enum MembershipChange {
     Add(AddNodeRequest),
     Remove(RemoveNodeRequest),
     Replace(ReplaceNodeRequest),
 }
 
-impl Change {
+impl MembershipChange {
     pub(super) fn add(id: u64, addresses: &Addresses) -> Self {
         Self::Add(addresses.request(id))
     }
@@ -55,7 +55,7 @@ impl Change {
         Self::Replace(ReplaceNodeRequest { old, new: Some(addresses.request(id)) })
     }
 
-    fn what(&self) -> String {
+    fn description(&self) -> String {
         match self {
             Self::Add(add) => format!("add MDM {}", add.id),
             Self::Remove(remove) => format!("remove MDM {}", remove.id),
@@ -68,7 +68,7 @@ impl Change {
     }
 
     async fn step(&self, session: &Session) -> Result<ChangeMembersReply, Failure> {
-        let what = self.what();
+        let what = self.description();
         match self {
             Self::Add(add) => ask!(session, &what, Freshness::Linearizable, ClusterClient.add_node(add.clone())),
             Self::Remove(remove) => ask!(session, &what, Freshness::Linearizable, ClusterClient.remove_node(*remove)),
@@ -80,48 +80,48 @@ impl Change {
 }
 
 /// Removes a member after confirmation: its id belongs to its store and can never be reused.
-pub(super) async fn remove(tool: &Tool, remove: RemoveNodeRequest, args: ConfirmArgs) -> Result<(), Failure> {
-    let change = Change::Remove(remove);
+pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: ConfirmArgs) -> Result<(), Failure> {
+    let change = MembershipChange::Remove(remove);
     // The MDM treats an unknown member as removed, to keep retries idempotent. From a user, it is a mistake.
-    let status = fetch(&tool.session()?, Freshness::Linearizable).await?;
+    let status = fetch_status(&env.session()?, Freshness::Linearizable).await?;
     if !status.members.iter().any(|member| member.id == remove.id) {
-        return Err(Failure::new(Exit::NotFound, format!("{}: it is not a member", change.what()))
+        return Err(Failure::new(Exit::NotFound, format!("{}: it is not a member", change.description()))
             .remedy("list the members with `pflex cluster status`"));
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
     let action = format!("permanently remove {name} and leave {left} members");
     if args.dry_run {
-        change.check(&tool.session()?).await?;
+        change.check(&env.session()?).await?;
     }
-    if !confirm_to(args, &action, &name)? {
+    if !confirm_local(args, &action, &name)? {
         return Ok(());
     }
-    run(tool, change, false).await
+    run(env, change, false).await
 }
 
 /// Runs the change to completion; with `dry_run`, only checks and describes it.
-pub(super) async fn run(tool: &Tool, change: Change, dry_run: bool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(env: &CommandEnv, change: MembershipChange, dry_run: bool) -> Result<(), Failure> {
+    let session = env.session()?;
     if dry_run {
         change.check(&session).await?;
-        eprintln!("would {}; nothing was done", change.what());
+        eprintln!("would {}; nothing was done", change.description());
         return Ok(());
     }
-    let wait = tool.options.timeout.unwrap_or(LONG);
+    let wait = env.options.timeout.unwrap_or(LONG_TIMEOUT);
     let started = Instant::now();
-    let mut said = None;
+    let mut last_step = None;
     loop {
-        let reply = change.step(&session.within(session.timeout().min(wait))).await?;
+        let reply = change.step(&session.with_timeout(session.timeout().min(wait))).await?;
         if reply.done {
             eprintln!("{}", reply.step);
-            return tool.print(&Document::One(voters(&reply)));
+            return env.print(&Document::One(voters(&reply)));
         }
-        if io::stderr().is_terminal() && said.as_ref() != Some(&reply.step) {
+        if io::stderr().is_terminal() && last_step.as_ref() != Some(&reply.step) {
             eprintln!("{}", reply.step);
-            said = Some(reply.step.clone());
+            last_step = Some(reply.step.clone());
         }
         if started.elapsed() >= wait {
-            let what = format!("{}: not done within {}: {}", change.what(), format_duration(wait), reply.step);
+            let what = format!("{}: not done within {}: {}", change.description(), format_duration(wait), reply.step);
             return Err(
                 Failure::new(Exit::TimedOut, what).remedy("run the command again to resume, with a longer --timeout")
             );

@@ -18,7 +18,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
 use found::NewCluster;
-use members::{Addresses, Change};
+use members::{Addresses, MembershipChange};
 use pflex_proto::{
     ids::ClusterId,
     pb::{
@@ -26,9 +26,9 @@ use pflex_proto::{
         SnapshotRequest, TransferLeaderRequest, cluster_client::ClusterClient,
     },
 };
-use readdress::Given;
+use readdress::MemberAddressArg;
 
-use super::{Target, Tool, complete::Of, view::ViewArgs};
+use super::{CommandEnv, Target, complete::NameKind, view::ViewArgs};
 use crate::{
     client::{Freshness, Session, ask, change},
     confirm::ConfirmArgs,
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Default timeout for operations that transfer the whole MDM state or wait for every process.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = true)]
@@ -196,7 +196,7 @@ pub(super) enum Verb {
     Readdress {
         /// A member's new client API address; `ID=API,RAFT` if its Raft port changes too.
         #[arg(value_name = "ID=API")]
-        members: Vec<Given>,
+        members: Vec<MemberAddressArg>,
         /// The MDM's configuration file.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
@@ -214,7 +214,7 @@ pub(super) enum Verb {
                       Examples:\n  pflex cluster end-recovery\n  pflex cluster end-recovery --without sds3 --yes")]
     EndRecovery {
         /// A permanently lost server; metadata and data that only it holds are abandoned. Repeatable.
-        #[arg(long, value_name = "SDS", add = Of::Servers.candidates())]
+        #[arg(long, value_name = "SDS", add = NameKind::Servers.candidates())]
         without: Vec<String>,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -264,31 +264,31 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     // These verbs run without a session or open their own: there may be no cluster yet.
     let verb = match verb {
         Verb::Init { config, new } => {
-            return match (config, new.begin(tool).await) {
+            return match (config, new.create(env).await) {
                 (_, Some(begun)) => begun,
-                (Some(config), None) => init::init(tool, &config).await,
+                (Some(config), None) => init::init(env, &config).await,
                 (None, None) => unreachable!("clap requires --config or --address"),
             };
         }
-        Verb::Certify { role, name, dir } => return join_token::certify(role, &name, &dir, tool).await,
-        Verb::Authority { verb } => return authority::run(verb, tool).await,
-        Verb::JoinToken { verb } => return join_token::run(verb, tool).await,
+        Verb::Certify { role, name, dir } => return join_token::certify(role, &name, &dir, env).await,
+        Verb::Authority { verb } => return authority::run(verb, env).await,
+        Verb::JoinToken { verb } => return join_token::run(verb, env).await,
         Verb::Restore { file, servers, config, confirm } => {
             return match file {
-                Some(file) => restore::restore(tool, &file, &config, confirm).await,
-                None => servers.run(tool, &config, confirm).await,
+                Some(file) => restore::restore(env, &file, &config, confirm).await,
+                None => servers.run(env, &config, confirm).await,
             };
         }
         Verb::Readdress { members, config, dry_run } => {
-            return readdress::readdress(tool, &config, members, dry_run);
+            return readdress::readdress(env, &config, members, dry_run);
         }
         other => other,
     };
-    let session = tool.session()?;
+    let session = env.session()?;
     match verb {
         Verb::Init { .. }
         | Verb::Authority { .. }
@@ -300,16 +300,19 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Status { view } => {
             view.repeat(async || {
-                let status = fetch(&session, view.freshness()).await?;
+                let status = fetch_status(&session, view.freshness()).await?;
                 // Scripts read this output, so the default format is JSON.
-                match tool.format(Format::Json) {
+                match env.format(Format::Json) {
                     Format::Table | Format::Wide => {
                         output::print(&Document::One(summary(&status)), Format::Table)?;
                         output::write_out("\n")?;
-                        let members = status.members.iter().map(member).collect();
+                        let members = status.members.iter().map(member_record).collect();
                         output::print(&Document::List("members", members), Format::Table)?;
                         output::write_out("\n")?;
-                        output::print(&Document::List("keys", status.keys.iter().map(key).collect()), Format::Table)
+                        output::print(
+                            &Document::List("keys", status.keys.iter().map(key_record).collect()),
+                            Format::Table,
+                        )
                     }
                     format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
                         output::print(&Document::One(record(&status)), format)
@@ -319,46 +322,46 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             .await
         }
         Verb::Snapshot => {
-            let session = tool.session()?;
+            let session = env.session()?;
             let reply = ask!(
-                session.within(session.timeout().max(LONG)),
+                session.with_timeout(session.timeout().max(LONG_TIMEOUT)),
                 "build a snapshot",
                 Freshness::Linearizable,
                 ClusterClient.snapshot(SnapshotRequest {})
             )?;
             let record = Record::new(reply.last_index).column("last_index", "LAST INDEX", reply.last_index);
-            tool.print(&Document::One(record.column("bytes", "BYTES", reply.bytes)))
+            env.print(&Document::One(record.column("bytes", "BYTES", reply.bytes)))
         }
-        Verb::EndRecovery { without, confirm } => restore::end_recovery(tool, without, confirm).await,
+        Verb::EndRecovery { without, confirm } => restore::end_recovery(env, without, confirm).await,
         Verb::Backup { file, stale } => {
             let fresh = if stale { Freshness::Stale } else { Freshness::Linearizable };
-            backup::back_up(tool, &file, fresh).await
+            backup::back_up(env, &file, fresh).await
         }
-        Verb::AddNode { id, addresses, dry_run } => members::run(tool, Change::add(id, &addresses), dry_run).await,
-        Verb::RemoveNode { id, force, confirm } => {
-            members::remove(tool, RemoveNodeRequest { id, force }, confirm).await
+        Verb::AddNode { id, addresses, dry_run } => {
+            members::run(env, MembershipChange::add(id, &addresses), dry_run).await
         }
+        Verb::RemoveNode { id, force, confirm } => members::remove(env, RemoveNodeRequest { id, force }, confirm).await,
         Verb::ReplaceNode { old, id, addresses, dry_run } => {
-            members::run(tool, Change::replace(old, id, &addresses), dry_run).await
+            members::run(env, MembershipChange::replace(old, id, &addresses), dry_run).await
         }
-        Verb::UpgradeCheck(args) => upgrade::run(args, tool).await,
-        Verb::Secure { undo, dry_run } => secure::secure(tool, undo, dry_run).await,
+        Verb::UpgradeCheck(args) => upgrade::run(args, env).await,
+        Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret";
             let reply = change!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;
-            tool.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
+            env.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
         }
         Verb::TransferLeader { to } => {
             let what = "transfer the leadership";
             let request = TransferLeaderRequest { to: to.unwrap_or(0) };
             let reply = ask!(session, what, Freshness::Linearizable, ClusterClient.transfer_leader(request))?;
             let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
-            tool.print(&Document::One(record.column("term", "TERM", reply.term)))
+            env.print(&Document::One(record.column("term", "TERM", reply.term)))
         }
     }
 }
 
-pub(super) async fn fetch(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
+pub(super) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
     let request = ClusterStatusRequest { stale: fresh.is_stale() };
     let status = ask!(session, "show the cluster status", fresh, ClusterClient.status(request))?;
     if fresh == Freshness::Linearizable {
@@ -394,12 +397,12 @@ fn summary(status: &ClusterStatus) -> Record {
 /// The keys that CLI scripts depend on.
 pub(super) fn record(status: &ClusterStatus) -> Record {
     summary(status)
-        .hidden("members", Value::List(status.members.iter().map(|row| member(row).value()).collect()))
-        .hidden("keys", Value::List(status.keys.iter().map(|row| key(row).value()).collect()))
+        .hidden("members", Value::List(status.members.iter().map(|row| member_record(row).value()).collect()))
+        .hidden("keys", Value::List(status.keys.iter().map(|row| key_record(row).value()).collect()))
 }
 
 /// A generation of the secret that signs tokens.
-fn key(row: &SecretKeyState) -> Record {
+fn key_record(row: &SecretKeyState) -> Record {
     Record::new(row.key_id)
         .column("key_id", "KEY", row.key_id)
         .column("state", "STATE", &row.state)
@@ -407,7 +410,7 @@ fn key(row: &SecretKeyState) -> Record {
         .hidden("until_log_ms", row.until_log_ms)
 }
 
-fn member(row: &ClusterMember) -> Record {
+fn member_record(row: &ClusterMember) -> Record {
     let addresses = row.addresses.clone().unwrap_or_default();
     Record::new(row.id)
         .column("id", "ID", row.id)

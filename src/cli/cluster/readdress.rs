@@ -10,7 +10,7 @@ use pflex_mdm::{
 };
 use pflex_proto::ids::MdmId;
 
-use super::{Tool, mdm_file::MdmFile};
+use super::{CommandEnv, mdm_file::MdmFile};
 use crate::{
     error::{Exit, Failure},
     output::{Document, Record},
@@ -18,9 +18,9 @@ use crate::{
 
 /// `ID=API` or `ID=API,RAFT`.
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct Given(NewAddress);
+pub(in crate::cli) struct MemberAddressArg(NewAddress);
 
-impl FromStr for Given {
+impl FromStr for MemberAddressArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -34,7 +34,12 @@ impl FromStr for Given {
 }
 
 /// Changes the addresses in the store of the MDM configured in `config`.
-pub(super) fn readdress(tool: &Tool, config: &Path, given: Vec<Given>, dry_run: bool) -> Result<(), Failure> {
+pub(super) fn readdress(
+    env: &CommandEnv,
+    config: &Path,
+    given: Vec<MemberAddressArg>,
+    dry_run: bool,
+) -> Result<(), Failure> {
     let file = MdmFile::load(config)?;
     let given: Vec<NewAddress> = given.into_iter().map(|given| given.0).collect();
     let members = daemon::readdress(&file.resolved, &given, dry_run).map_err(|error| {
@@ -51,7 +56,7 @@ pub(super) fn readdress(tool: &Tool, config: &Path, given: Vec<Given>, dry_run: 
         (true, true) => eprintln!("nothing was changed"),
         (false, true) => eprintln!("next: run this command on every other MDM host, then start the MDMs"),
     }
-    tool.print(&Document::List("members", members.iter().map(row).collect()))
+    env.print(&Document::List("members", members.iter().map(row).collect()))
 }
 
 fn row(member: &Readdressed) -> Record {
@@ -68,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_and_its_addresses_are_one_word() {
-        let given = |text: &str| text.parse::<Given>().map(|given| given.0);
+    fn member_id_and_addresses_parse_from_one_argument() {
+        let given = |text: &str| text.parse::<MemberAddressArg>().map(|given| given.0);
         let both = given("2=[fd00::2]:8001,[fd00::2]:8002").unwrap();
         assert_eq!((both.id, both.api.port(), both.raft.unwrap().port()), (MdmId(2), 8001, 8002));
         assert!(given("3=mdm3:8001").unwrap().raft.is_none());

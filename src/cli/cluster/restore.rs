@@ -4,7 +4,7 @@ use std::path::Path;
 
 use pflex_common::{
     clock::wall_ms,
-    tls::{AUTHORITY, SERVER_CERTIFICATE},
+    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE},
 };
 use pflex_mdm::{
     authority::PublicKey,
@@ -13,29 +13,29 @@ use pflex_mdm::{
 use pflex_proto::pb::{EndRecoveryRequest, cluster_client::ClusterClient};
 
 use super::{
-    Tool,
-    backup::{check, record},
+    CommandEnv,
+    backup::{record, verify},
     mdm_file::MdmFile,
 };
 use crate::{
     cli::volume::warn_without_data,
     client::{Freshness, Session, change},
-    confirm::{ConfirmArgs, confirm_to, confirmed},
+    confirm::{ConfirmArgs, confirm_local, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
     output::{Document, Record},
 };
 
 /// Creates the store of the MDM configured in `config` from `backup`.
-pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
+pub(super) async fn restore(env: &CommandEnv, backup: &Path, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("restore {}", backup.display());
     let file = MdmFile::load(config)?;
-    let checked = check(backup)?;
-    refuse_with_leader(&file, &what).await?;
+    let checked = verify(backup)?;
+    ensure_no_leader(&file, &what).await?;
     if args.dry_run {
         daemon::check_restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
         eprintln!("the backup is valid; nothing was restored");
-        return tool.print(&Document::One(record(backup, &checked)));
+        return env.print(&Document::One(record(backup, &checked)));
     }
     let cluster = file.resolved.cluster().to_string();
     let action = format!(
@@ -43,15 +43,15 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
              settings",
         checked.head.revision
     );
-    if !confirm_to(args, &action, &cluster)? {
+    if !confirm_local(args, &action, &cluster)? {
         return Ok(());
     }
     let restored = daemon::restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
-    finish(tool, &file, config, &restored).await
+    finish(env, &file, config, &restored).await
 }
 
-pub(super) async fn refuse_with_leader(file: &MdmFile, what: &str) -> Result<(), Failure> {
-    let Some(mdm) = file.who_has_a_leader().await else { return Ok(()) };
+pub(super) async fn ensure_no_leader(file: &MdmFile, what: &str) -> Result<(), Failure> {
+    let Some(mdm) = file.find_member_with_leader().await else { return Ok(()) };
     let why = format!("{what}: the cluster has a leader, according to the MDM at {mdm}; nothing was changed");
     Err(Failure::new(Exit::Conflict, why)
         .remedy("restore only when the quorum is lost; replace a single MDM with `pflex cluster replace-node`"))
@@ -62,7 +62,7 @@ pub(super) fn failure(what: &str, error: RestoreError) -> Failure {
         RestoreError::Open { .. } => Exit::NotFound,
         RestoreError::Backup { .. }
         | RestoreError::OtherCluster { .. }
-        | RestoreError::OtherAuthority { .. }
+        | RestoreError::ForeignCa { .. }
         | RestoreError::Store(_) => Exit::Conflict,
         RestoreError::State { .. } | RestoreError::Empty(_) | RestoreError::Randomness => Exit::Failed,
     };
@@ -70,7 +70,12 @@ pub(super) fn failure(what: &str, error: RestoreError) -> Failure {
 }
 
 /// Issues the restored MDM a certificate if it needs one, and prints the next steps.
-pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored: &Restored) -> Result<(), Failure> {
+pub(super) async fn finish(
+    env: &CommandEnv,
+    file: &MdmFile,
+    config: &Path,
+    restored: &Restored,
+) -> Result<(), Failure> {
     // A backup has no CA key with which the MDM could renew an expired certificate.
     let is_unusable =
         |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
@@ -84,7 +89,7 @@ pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored:
         .column("generation", "GENERATION", restored.generation.get())
         .column("backup_revision", "BACKUP REVISION", restored.backup_revision.get())
         .column("store", "STORE", restored.store.to_string());
-    tool.print(&Document::One(row))
+    env.print(&Document::One(row))
 }
 
 /// Issues new certificates to an MDM whose own were lost with its store or have expired.
@@ -94,13 +99,13 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
             .remedy("empty the data directory and restore again")
     };
     let certificates = Certificates::at(dir.to_owned());
-    let key = PublicKey::of(certificates.own_key()?.public_key_raw());
+    let key = PublicKey::from_bytes(certificates.load_or_create_key()?.public_key_raw());
     let key = key.ok_or_else(|| failed("the existing private key has an unsupported type".to_owned()))?;
     match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
         None => eprintln!("put the certificate and key from your own authority into {}", dir.display()),
         Some(given) => {
             certificates.write(&given)?;
-            let authority = dir.join(AUTHORITY);
+            let authority = dir.join(CA_CERTIFICATE);
             eprintln!(
                 "the cluster has a new authority: copy {} to every other process and restart it",
                 authority.display()
@@ -111,8 +116,8 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
 }
 
 /// Lets placement groups serve IO again, abandoning the metadata and data held only by the servers in `without`.
-pub(super) async fn end_recovery(tool: &Tool, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
+    let session = env.session()?;
     let (what, names) = ("end the recovery", without.join(", "));
     let action = match without.as_slice() {
         [] => what.to_owned(),
@@ -121,11 +126,11 @@ pub(super) async fn end_recovery(tool: &Tool, without: Vec<String>, args: Confir
     let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
     let end = async |session: &Session| change!(session, what, ClusterClient.end_recovery(request));
-    let Some(reply) = confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
+    let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("recovery has ended; placement groups can serve IO again");
     // The recovery has ended even if the status cannot be read.
     let reasons =
-        super::fetch(&session, Freshness::Linearizable).await.map(|status| status.reasons).unwrap_or_default();
+        super::fetch_status(&session, Freshness::Linearizable).await.map(|status| status.reasons).unwrap_or_default();
     for reason in reasons.iter().filter(|reason| reason.severity == "critical") {
         eprintln!("critical: {}: {}", reason.object, reason.why);
     }

@@ -4,26 +4,26 @@
 use std::path::{Path, PathBuf};
 
 use pflex_common::{
-    certificate::{cluster_authorities, fingerprint},
-    tls::AUTHORITY,
+    certificate::{cluster_cas, fingerprint},
+    tls::CA_CERTIFICATE,
 };
 use pflex_mdm::daemon;
 
 use super::{
-    Tool,
-    found::{only_member, write_config},
+    CommandEnv,
+    found::{single_member_config, write_config},
     mdm_file::MdmFile,
-    restore::{failure, finish, refuse_with_leader},
+    restore::{ensure_no_leader, failure, finish},
 };
 use crate::{
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{ConfirmArgs, confirm_local},
     daemon::make_private,
     error::{Exit, Failure},
     text_file,
     units::parse_host,
 };
 
-const WHAT: &str = "restore from the servers";
+const OPERATION: &str = "restore from the servers";
 const NOT_ON_SERVERS: &str = "\
 The servers store domains, pools, devices, clients, volumes, snapshots, clones and mappings. These must be
 set up again: users and keys, snapshot schedules, labels, access limits, settings, fault set names, and consoles.";
@@ -46,25 +46,27 @@ pub(in crate::cli) struct FromServers {
 }
 
 impl FromServers {
-    pub(super) async fn run(self, tool: &Tool, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
+    pub(super) async fn run(self, env: &CommandEnv, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
         let given = self.ca.as_deref().map(read_certificates).transpose()?;
         let (file, new_config) = match (self.address.zip(self.data_dir), &given) {
-            (Some((address, dir)), Some(pem)) => (new_member(config, &address, &dir, pem)?, true),
+            (Some((address, dir)), Some(pem)) => (new_member_config(config, &address, &dir, pem)?, true),
             _ => (MdmFile::load(config)?, false),
         };
         let certificates = match (given, &file.tls) {
             (None, None) => None,
-            (Some(_), None) => return Err(usage("--ca was given, but the configuration has no TLS")),
+            (Some(_), None) => return Err(usage_error("--ca was given, but the configuration has no TLS")),
             (Some(pem), Some(_)) => Some(pem),
-            (None, Some(dir)) if dir.join(AUTHORITY).exists() => Some(read_certificates(&dir.join(AUTHORITY))?),
-            (None, Some(_)) => return Err(without_ca("the MDM's CA certificate is lost")),
+            (None, Some(dir)) if dir.join(CA_CERTIFICATE).exists() => {
+                Some(read_certificates(&dir.join(CA_CERTIFICATE))?)
+            }
+            (None, Some(_)) => return Err(missing_ca_error("the MDM's CA certificate is lost")),
         };
-        refuse_with_leader(&file, WHAT).await?;
+        ensure_no_leader(&file, OPERATION).await?;
         daemon::check_restore_from_servers(&file.resolved, certificates.as_deref())
-            .map_err(|error| failure(WHAT, error))?;
+            .map_err(|error| failure(OPERATION, error))?;
         let cluster = file.resolved.cluster().to_string();
         eprintln!("{NOT_ON_SERVERS}");
-        if !confirm_to(args, &format!("rebuild cluster {cluster} from its servers, without a backup"), &cluster)? {
+        if !confirm_local(args, &format!("rebuild cluster {cluster} from its servers, without a backup"), &cluster)? {
             return Ok(());
         }
         if new_config {
@@ -72,33 +74,33 @@ impl FromServers {
             write_config(config, &file.file)?;
         }
         let restored = daemon::restore_from_servers(&file.resolved, certificates.as_deref());
-        finish(tool, &file, config, &restored.map_err(|error| failure(WHAT, error))?).await
+        finish(env, &file, config, &restored.map_err(|error| failure(OPERATION, error))?).await
     }
 }
 
 /// A new configuration for the cluster whose CA is in `pem`.
-fn new_member(config: &Path, address: &str, dir: &Path, pem: &str) -> Result<MdmFile, Failure> {
+fn new_member_config(config: &Path, address: &str, dir: &Path, pem: &str) -> Result<MdmFile, Failure> {
     if config.exists() {
-        let why = format!("{WHAT}: {} already exists", config.display());
+        let why = format!("{OPERATION}: {} already exists", config.display());
         return Err(Failure::new(Exit::Conflict, why).remedy("leave out --address and --data-dir to use it"));
     }
-    let Some((cluster, _)) = cluster_authorities(pem).into_keys().next() else {
-        return Err(usage("the CA was not created by pflex, so it does not contain the cluster id")
+    let Some((cluster, _)) = cluster_cas(pem).into_keys().next() else {
+        return Err(usage_error("the CA was not created by pflex, so it does not contain the cluster id")
             .remedy("write the configuration by hand; `cluster` is in identity.json of any storage server"));
     };
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
-    MdmFile::unwritten(config, only_member(cluster, address, &dir)?)
+    MdmFile::from_unsaved(config, single_member_config(cluster, address, &dir)?)
 }
 
 fn read_certificates(path: &Path) -> Result<String, Failure> {
     let pem = text_file::read("certificate", path)?;
-    fingerprint(&pem).map(|_| pem).ok_or_else(|| without_ca(&format!("{} holds no certificate", path.display())))
+    fingerprint(&pem).map(|_| pem).ok_or_else(|| missing_ca_error(&format!("{} holds no certificate", path.display())))
 }
 
-fn usage(why: &str) -> Failure {
-    Failure::new(Exit::Usage, format!("{WHAT}: {why}"))
+fn usage_error(why: &str) -> Failure {
+    Failure::new(Exit::Usage, format!("{OPERATION}: {why}"))
 }
 
-fn without_ca(why: &str) -> Failure {
-    usage(why).remedy(format!("copy tls/{AUTHORITY} from any storage server, and name it with --ca"))
+fn missing_ca_error(why: &str) -> Failure {
+    usage_error(why).remedy(format!("copy tls/{CA_CERTIFICATE} from any storage server, and name it with --ca"))
 }

@@ -1,14 +1,14 @@
 //! `pflex cluster secure`: makes the cluster require authentication, and TLS between hosts.
 //!
-//! The migration to TLS ([`Switch`]) comes first, because otherwise processes on other hosts would be locked out. A
+//! The migration to TLS ([`TlsMigration`]) comes first, because otherwise processes on other hosts would be locked out. A
 //! single-host cluster skips it.
 
-use pflex_common::mdm::Patience;
+use pflex_common::mdm::CallTimeouts;
 use pflex_proto::pb::{
     CreateUserRequest, ListUsersRequest, LoginRequest, SetAccessRequest, UserRole, users_client::UsersClient,
 };
 
-use super::{Tool, encryption::Switch, found};
+use super::{CommandEnv, encryption::TlsMigration, found};
 use crate::{
     client::{Freshness, Session, ask, change},
     confirm,
@@ -21,47 +21,47 @@ const SECURE: &str = "secure the cluster";
 /// The administrator that is created if the cluster has no users.
 const FIRST_USER: &str = "admin";
 
-pub(super) async fn secure(tool: &Tool, undo: bool, dry_run: bool) -> Result<(), Failure> {
-    let session = tool.session()?;
-    let Some(mut switch) = Switch::look(&session).await? else {
+pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Result<(), Failure> {
+    let session = env.session()?;
+    let Some(mut migration) = TlsMigration::fetch(&session).await? else {
         // The MDMs are too old to support the TLS migration.
         return set_access(&session, undo, dry_run).await;
     };
     if undo {
-        if switch.is_needed() && !switch.is_half_done() && !dry_run {
-            switch.stop().await?;
+        if migration.is_needed() && !migration.is_half_done() && !dry_run {
+            migration.cancel().await?;
         }
-        if switch.is_half_done() {
-            switch.go_back(tool, dry_run).await?;
-        } else if switch.is_done() {
+        if migration.is_half_done() {
+            migration.roll_back(env, dry_run).await?;
+        } else if migration.is_done() {
             eprintln!("traffic between hosts still uses TLS");
         }
         return set_access(&session, undo, dry_run).await;
     }
-    if !switch.is_needed() {
+    if !migration.is_needed() {
         return set_access(&session, undo, dry_run).await;
     }
-    let is_first = !switch.knows_caller() && is_without_users(&session).await?;
-    if !switch.knows_caller() && !is_first {
+    let needs_first_admin = !migration.is_caller_authenticated() && has_no_users(&session).await?;
+    if !migration.is_caller_authenticated() && !needs_first_admin {
         let what = format!("{SECURE}: you are not authenticated and would be locked out");
         return Err(Failure::new(Exit::Conflict, what)
             .remedy("log in first with `pflex login`, or run this on an MDM's host as the user who runs the MDM"));
     }
     if dry_run {
-        switch.foretell().await?;
-        if is_first {
+        migration.print_plan().await?;
+        if needs_first_admin {
             eprintln!("the first administrator, {FIRST_USER}, would be created and its password shown");
         }
         eprintln!("the cluster would require authentication");
         return Ok(());
     }
-    switch.go_over(tool).await?;
+    migration.enable_tls(env).await?;
     // Only after the migration: before it, the password would cross the network in plain text.
-    if is_first {
-        make_first(tool, &session).await?;
+    if needs_first_admin {
+        create_first_admin(env, &session).await?;
     }
     // A new session picks up the new login.
-    set_access(&tool.session()?, undo, dry_run).await
+    set_access(&env.session()?, undo, dry_run).await
 }
 
 async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), Failure> {
@@ -87,14 +87,14 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
     Ok(())
 }
 
-async fn is_without_users(session: &Session) -> Result<bool, Failure> {
+async fn has_no_users(session: &Session) -> Result<bool, Failure> {
     let request = ListUsersRequest { stale: false };
     Ok(ask!(session, SECURE, Freshness::Linearizable, UsersClient.list_users(request))?.users.is_empty())
 }
 
 /// Creates the first administrator, prints its password once, and logs in as it.
-async fn make_first(tool: &Tool, session: &Session) -> Result<(), Failure> {
-    let (name, password) = (FIRST_USER.to_owned(), found::password());
+async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), Failure> {
+    let (name, password) = (FIRST_USER.to_owned(), found::generate_password());
     let create = CreateUserRequest {
         request: None,
         name: name.clone(),
@@ -104,9 +104,9 @@ async fn make_first(tool: &Tool, session: &Session) -> Result<(), Failure> {
     change!(session, "create the first administrator", UsersClient.create_user(create))?;
     eprintln!("the password of {name} is shown only once");
     let row = Record::new(&name).column("user", "USER", &name).column("password", "PASSWORD", &password);
-    tool.print(&Document::One(row))?;
+    env.print(&Document::One(row))?;
     let request = LoginRequest { user: name.clone(), password, ..LoginRequest::default() };
-    let reply = session.mdm().read(Patience::within(session.timeout()), |connection| {
+    let reply = session.mdm().read(CallTimeouts::within(session.timeout()), |connection| {
         let request = request.clone();
         async move { UsersClient::new(connection).login(request).await }
     });
@@ -116,5 +116,5 @@ async fn make_first(tool: &Tool, session: &Session) -> Result<(), Failure> {
             .remedy("log in with `pflex login`, and run the command again")
             .cause(error)
     })?;
-    logins::keep(Login::new(&reply, session.mdm().members()))
+    logins::store(Login::new(&reply, session.mdm().members()))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume, snapshots_client::SnapshotsClient};
 
-use super::{FRESH, Of, Tool, find, patient, print};
+use super::{CommandEnv, FRESH, NameKind, find, print, with_barrier_timeout};
 use crate::{
     client::{Session, change},
     error::{Exit, Failure},
@@ -14,7 +14,7 @@ use crate::{
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
     /// The snapshots to take. Several form a snapshot group, which is taken atomically at one instant.
-    #[arg(required = true, value_name = "VOLUME@NAME", value_parser = parse_target, add = Of::Volumes.candidates())]
+    #[arg(required = true, value_name = "VOLUME@NAME", value_parser = parse_target, add = NameKind::Volumes.candidates())]
     snapshots: Vec<SnapshotTarget>,
     /// Allow mapping the snapshots read-write.
     #[arg(long, visible_alias = "rw", conflicts_with = "protect")]
@@ -27,7 +27,7 @@ pub(in crate::cli) struct Args {
     if_not_exists: bool,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<(), Failure> {
+pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let names: Vec<String> = args.snapshots.iter().map(|target| format!("{}@{}", target.volume, target.name)).collect();
     let request = CreateSnapshotsRequest {
         targets: args.snapshots.clone(),
@@ -35,7 +35,7 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
         protect_for_ms: args.protect.map_or(0, |time| time.as_millis() as u64),
         ..CreateSnapshotsRequest::default()
     };
-    let (session, what) = (patient(tool, session), format!("create snapshot {}", names.join(", ")));
+    let (session, what) = (with_barrier_timeout(env, session), format!("create snapshot {}", names.join(", ")));
     let snapshots = match change!(session, &what, SnapshotsClient.create(request)) {
         Ok(reply) => reply.snapshots,
         Err(failure) if args.if_not_exists && failure.exit() == Exit::Conflict => {
@@ -43,7 +43,7 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
         }
         Err(failure) => return Err(failure),
     };
-    print(tool, &session, &snapshots).await
+    print(env, &session, &snapshots).await
 }
 
 /// Returns the existing snapshots if they match what this command would have created.

@@ -14,23 +14,23 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
-    names::{Names, one, only},
+    CommandEnv, Target,
+    complete::NameKind,
+    names::{Names, expect_one, list_named},
     transfer::diff,
     view::ViewArgs,
     volume::space,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     units::parse_duration,
 };
 
 /// Longer than the MDM's timeout for a snapshot barrier, so that the command receives the reason for a failure.
-const CUT_TIMEOUT: Duration = Duration::from_secs(50);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(50);
 const FRESH: Freshness = Freshness::Linearizable;
 
 #[derive(clap::Args, Debug)]
@@ -52,7 +52,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex snapshot list db")]
     List {
         /// Only snapshots of this volume.
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         volume: Option<String>,
         /// Only snapshots of this snapshot group.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -63,7 +63,7 @@ pub(super) enum Verb {
     /// Show a snapshot.
     #[command(after_help = "Example:\n  pflex snapshot show db@monday")]
     Show {
-        #[arg(add = Of::Snapshots.candidates())]
+        #[arg(add = NameKind::Snapshots.candidates())]
         snapshot: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -73,7 +73,7 @@ pub(super) enum Verb {
         after_help = "Examples:\n  pflex snapshot delete db@monday --yes\n  pflex snapshot delete --group 7 --yes"
     )]
     Delete {
-        #[arg(required_unless_present = "group", add = Of::Snapshots.candidates())]
+        #[arg(required_unless_present = "group", add = NameKind::Snapshots.candidates())]
         snapshots: Vec<String>,
         /// Delete all snapshots of this snapshot group.
         #[arg(long, conflicts_with = "snapshots", value_parser = clap::value_parser!(u64).range(1..))]
@@ -91,7 +91,7 @@ pub(super) enum Verb {
     /// Protect a snapshot from deletion for a period, which cannot be shortened afterwards.
     #[command(after_help = "Example:\n  pflex snapshot protect db@monday --for 30d")]
     Protect {
-        #[arg(add = Of::Snapshots.candidates())]
+        #[arg(add = NameKind::Snapshots.candidates())]
         snapshot: String,
         /// The period, starting now, like 12h or 30d.
         #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
@@ -100,17 +100,17 @@ pub(super) enum Verb {
     /// Make a snapshot writable. This cannot be undone; use `volume clone` to leave the snapshot unchanged.
     #[command(after_help = "Example:\n  pflex snapshot make-writable db@test")]
     MakeWritable {
-        #[arg(add = Of::Snapshots.candidates())]
+        #[arg(add = NameKind::Snapshots.candidates())]
         snapshot: String,
     },
 }
 
 #[derive(clap::Args, Debug)]
 pub(super) struct RestoreArgs {
-    #[arg(add = Of::Snapshots.candidates())]
+    #[arg(add = NameKind::Snapshots.candidates())]
     snapshot: String,
     /// Restore this volume instead: a clone or writable snapshot of the same origin.
-    #[arg(long, value_name = "VOLUME", add = Of::Volumes.candidates())]
+    #[arg(long, value_name = "VOLUME", add = NameKind::Volumes.candidates())]
     to: Option<String>,
     /// The name of the safety snapshot [default: before-restore.N].
     #[arg(long, value_name = "NAME")]
@@ -122,17 +122,17 @@ pub(super) struct RestoreArgs {
     confirm: ConfirmArgs,
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
-        Verb::Create(args) => create::run(args, tool, &session).await,
+        Verb::Create(args) => create::run(args, env, &session).await,
         Verb::List { volume, group, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let SnapshotsReply { snapshots, levels, .. } =
-                    pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
+                    fetch_all_pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
                 let with_details = |(record, snapshot): (Record, &Volume)| {
-                    space::allocation(record, snapshot).wide(
+                    space::with_allocation(record, snapshot).wide(
                         "level",
                         "LEVEL",
                         levels.get(&snapshot.id).map(|level| level + 1),
@@ -144,32 +144,32 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             .await
         }
         Verb::Show { snapshot, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let snapshot = find(&session, view.freshness(), &snapshot).await?;
                 let record = record(&snapshot, &Names::sdcs(&session, view.freshness()).await?);
-                Ok(Document::One(space::added(record, &session, view.freshness(), &snapshot).await?))
+                Ok(Document::One(space::with_usage(record, &session, view.freshness(), &snapshot).await?))
             })
             .await
         }
         Verb::Delete { snapshots, group, confirm } => delete(&session, snapshots, group, confirm).await,
-        Verb::Restore(args) => restore(args, tool, &session).await,
-        Verb::Diff(args) => diff::run(args, tool, &session).await,
+        Verb::Restore(args) => restore(args, env, &session).await,
+        Verb::Diff(args) => diff::run(args, env, &session).await,
         Verb::Protect { snapshot, time } => {
             let what = format!("protect snapshot {snapshot}");
             let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };
-            print(tool, &session, &[change!(session, &what, SnapshotsClient.protect(request))?]).await
+            print(env, &session, &[change!(session, &what, SnapshotsClient.protect(request))?]).await
         }
         Verb::MakeWritable { snapshot } => {
             let what = format!("make snapshot {snapshot} writable");
             let request = MakeWritableRequest { request: None, snapshot };
-            print(tool, &session, &[change!(session, &what, SnapshotsClient.make_writable(request))?]).await
+            print(env, &session, &[change!(session, &what, SnapshotsClient.make_writable(request))?]).await
         }
     }
 }
 
 /// A session whose default timeout is long enough for a snapshot barrier.
-pub(super) fn patient(tool: &Tool, session: &Session) -> Session {
-    session.within(tool.options.timeout.unwrap_or(CUT_TIMEOUT))
+pub(super) fn with_barrier_timeout(env: &CommandEnv, session: &Session) -> Session {
+    session.with_timeout(env.options.timeout.unwrap_or(BARRIER_TIMEOUT))
 }
 
 /// The snapshots of `volume`, or of all volumes if it is empty.
@@ -179,11 +179,11 @@ pub(super) async fn list(
     volume: &str,
     group: Option<u64>,
 ) -> Result<Vec<Volume>, Failure> {
-    Ok(pages(session, fresh, volume, group).await?.snapshots)
+    Ok(fetch_all_pages(session, fresh, volume, group).await?.snapshots)
 }
 
 /// Fetches all pages of the snapshot list and merges them.
-async fn pages(
+async fn fetch_all_pages(
     session: &Session,
     fresh: Freshness,
     volume: &str,
@@ -204,14 +204,15 @@ async fn pages(
 }
 
 pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<Volume, Failure> {
-    let found = match ask!(session, &format!("find snapshot {name}"), fresh, AdminClient.list_volumes(one(fresh, name)))
-    {
-        Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
-        // An empty name lists all volumes, which is not a match.
-        Ok(reply) if !name.is_empty() => reply.volumes,
-        Ok(_) | Err(_) => Vec::new(),
-    };
-    let volume = only(found, "snapshot", name)?;
+    let found =
+        match ask!(session, &format!("find snapshot {name}"), fresh, AdminClient.list_volumes(list_named(fresh, name)))
+        {
+            Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
+            // An empty name lists all volumes, which is not a match.
+            Ok(reply) if !name.is_empty() => reply.volumes,
+            Ok(_) | Err(_) => Vec::new(),
+        };
+    let volume = expect_one(found, "snapshot", name)?;
     if volume.snapshot_of == 0 {
         return Err(Failure::new(Exit::Usage, format!("{name} is a volume, not a snapshot")).remedy("give VOLUME@NAME"));
     }
@@ -238,17 +239,17 @@ async fn delete(
     let request = DeleteSnapshotsRequest { request: None, snapshots: names.clone(), group_id: 0 };
     let delete =
         async |session: &Session| change!(session, &format!("delete {object}"), SnapshotsClient.delete(request));
-    if confirmed(session, args, &format!("remove {object}"), first, delete).await?.is_some() {
+    if run_confirmed(session, args, &format!("remove {object}"), first, delete).await?.is_some() {
         eprintln!("deleted {object}");
     }
     Ok(())
 }
 
-async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<(), Failure> {
+async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let RestoreArgs { snapshot, to, safety_name, while_mapped, confirm } = args;
     let found = find(session, FRESH, &snapshot).await?;
-    if to.is_none() && undelete::volume_is_gone(session, &found).await? {
-        return undelete::run(tool, session, found, confirm).await;
+    if to.is_none() && undelete::is_volume_deleted(session, &found).await? {
+        return undelete::run(env, session, found, confirm).await;
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
     let action = format!("replace the content of volume {target} with that of {snapshot}");
@@ -256,29 +257,31 @@ async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<()
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
     let restore = async |session: &Session| change!(session, &what, SnapshotsClient.restore(request));
-    let Some(reply) = confirmed(&patient(tool, session), confirm, &action, &target, restore).await? else {
+    let Some(reply) = run_confirmed(&with_barrier_timeout(env, session), confirm, &action, &target, restore).await?
+    else {
         return Ok(());
     };
-    print_restored(tool, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
+    print_restored(env, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
 }
 
-fn print_restored(tool: &Tool, volume: &Volume, from: Volume, safety_snapshot: Option<Volume>) -> Result<(), Failure> {
+fn print_restored(
+    env: &CommandEnv,
+    volume: &Volume,
+    from: Volume,
+    safety_snapshot: Option<Volume>,
+) -> Result<(), Failure> {
     let record = Record::new(&volume.name)
         .column("volume", "VOLUME", &volume.name)
         .column("size_bytes", "SIZE", Value::Bytes(volume.size_bytes))
         .column("restored_from", "RESTORED FROM", from.name)
         .column("safety_snapshot", "SAFETY SNAPSHOT", safety_snapshot.map(|safety| safety.name));
-    tool.print(&Document::One(record))
+    env.print(&Document::One(record))
 }
 
 /// Prints one snapshot as an object, several as a list.
-async fn print(tool: &Tool, session: &Session, snapshots: &[Volume]) -> Result<(), Failure> {
+async fn print(env: &CommandEnv, session: &Session, snapshots: &[Volume]) -> Result<(), Failure> {
     let mut records = records(session, FRESH, snapshots).await;
-    tool.print(&if records.len() == 1 {
-        Document::One(records.remove(0))
-    } else {
-        Document::List("snapshots", records)
-    })
+    env.print(&if records.len() == 1 { Document::One(records.remove(0)) } else { Document::List("snapshots", records) })
 }
 
 async fn records(session: &Session, fresh: Freshness, snapshots: &[Volume]) -> Vec<Record> {
@@ -289,7 +292,7 @@ async fn records(session: &Session, fresh: Freshness, snapshots: &[Volume]) -> V
 
 fn record(snapshot: &Volume, clients: &Names) -> Record {
     let time = |ms: u64| if ms == 0 { Value::Null } else { Value::Time(ms) };
-    let mapped_to: Vec<String> = snapshot.mappings.iter().map(|mapping| clients.of(mapping.sdc_id)).collect();
+    let mapped_to: Vec<String> = snapshot.mappings.iter().map(|mapping| clients.name_of(mapping.sdc_id)).collect();
     Record::new(&snapshot.name)
         .column("name", "NAME", &snapshot.name)
         .wide("id", "ID", snapshot.id)

@@ -2,27 +2,32 @@
 
 use pflex_proto::pb::{UndeleteVolumeRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient};
 
-use super::{FRESH, Tool, one, print_restored, volume_of};
+use super::{CommandEnv, FRESH, list_named, print_restored, volume_of};
 use crate::{
     client::{Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
 };
 
-pub(super) async fn volume_is_gone(session: &Session, snapshot: &Volume) -> Result<bool, Failure> {
+pub(super) async fn is_volume_deleted(session: &Session, snapshot: &Volume) -> Result<bool, Failure> {
     let (what, id) = (format!("find the volume of {}", snapshot.name), format!("id:{}", snapshot.snapshot_of));
-    match ask!(session, &what, FRESH, AdminClient.list_volumes(one(FRESH, &id))) {
+    match ask!(session, &what, FRESH, AdminClient.list_volumes(list_named(FRESH, &id))) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(true),
         found => found.map(|_| false),
     }
 }
 
-pub(super) async fn run(tool: &Tool, session: &Session, snapshot: Volume, args: ConfirmArgs) -> Result<(), Failure> {
+pub(super) async fn run(
+    env: &CommandEnv,
+    session: &Session,
+    snapshot: Volume,
+    args: ConfirmArgs,
+) -> Result<(), Failure> {
     let name = volume_of(&snapshot);
     let what = format!("bring back the deleted volume {name} from {}", snapshot.name);
     let request = UndeleteVolumeRequest { request: None, snapshot: snapshot.name.clone() };
     let undelete = async |session: &Session| change!(session, &what, SnapshotsClient.undelete(request));
-    let Some(volume) = confirmed(session, args, &what, &name, undelete).await? else { return Ok(()) };
+    let Some(volume) = run_confirmed(session, args, &what, &name, undelete).await? else { return Ok(()) };
     eprintln!("volume {name} is back, with a new id and without its mappings, labels and schedule");
-    print_restored(tool, &volume, snapshot, None)
+    print_restored(env, &volume, snapshot, None)
 }

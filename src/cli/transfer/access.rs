@@ -20,21 +20,21 @@ use tokio_rustls::{
 
 use super::{FRESH, mapping, nbd::Disk};
 use crate::{
-    cli::{complete::Of, names::one},
+    cli::{complete::NameKind, names::list_named},
     client::{Session, ask},
     error::{Exit, Failure},
 };
 
 /// Delay between connection attempts while the client has not yet learned of a new mapping or size.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The usual cause of a failed connection: by default a client serves NBD only on loopback.
-const ELSEWHERE: &str = "run this on the host of that client, or choose with --sdc and --nbd";
+const CONNECT_REMEDY: &str = "run this on the host of that client, or choose with --sdc and --nbd";
 
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "Storage client used for the transfer")]
 pub(super) struct ClientArgs {
     /// The client's name [default: the client on this host, or the only client].
-    #[arg(long, value_name = "NAME", add = Of::Clients.candidates())]
+    #[arg(long, value_name = "NAME", add = NameKind::Clients.candidates())]
     sdc: Option<String>,
     /// Its NBD address as HOST:PORT, or the path of its Unix socket [default: its registered address].
     #[arg(long, value_name = "ADDRESS")]
@@ -54,7 +54,7 @@ pub(super) struct Client<'a> {
 impl<'a> Client<'a> {
     /// Never picks one of several clients on other hosts, because the mapping exposes the data to that host.
     pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
-        let named = one(FRESH, args.sdc.as_deref().unwrap_or_default());
+        let named = list_named(FRESH, args.sdc.as_deref().unwrap_or_default());
         let mut rows = ask!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
         let is_in_application =
             |row: &SdcRow| row.sdc.iter().flat_map(|sdc| &sdc.addresses).any(|at| at.nbd.is_empty());
@@ -78,7 +78,7 @@ impl<'a> Client<'a> {
     }
 
     /// Runs `work` on a snapshot, mapping it temporarily if it is not already mapped.
-    pub(super) async fn reading<T>(
+    pub(super) async fn with_snapshot<T>(
         &self,
         snapshot: &Volume,
         since: Option<&Volume>,
@@ -108,10 +108,10 @@ impl<'a> Client<'a> {
                 Ok(disk) => return Ok(disk),
                 Err(error) if is_key_refusal(&error.to_string()) => return Err(self.failure(error)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound && started.elapsed() < limit => {
-                    tokio::time::sleep(PAUSE).await
+                    tokio::time::sleep(RETRY_INTERVAL).await
                 }
                 Err(error) => {
-                    return Err(self.failure(error).remedy(ELSEWHERE));
+                    return Err(self.failure(error).remedy(CONNECT_REMEDY));
                 }
             }
         }
@@ -144,7 +144,7 @@ impl<'a> Client<'a> {
 fn connector(dir: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
     let versions = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder =
-        versions.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(tls::authority(dir)?);
+        versions.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(tls::load_cas(dir)?);
     let certificate = dir.join("client-cert.pem");
     let config = if certificate.exists() {
         builder

@@ -9,33 +9,33 @@ use std::{
 use pflex_mdm::state::limits::MAX_SNAPSHOTS_PER_VOLUME;
 use tokio::io::{AsyncRead, BufReader};
 
-use super::stream::{Foreign, Header, MAX_RECORD, Reader};
+use super::stream::{Header, MAX_RECORD, Reader, UnknownFormat};
 use crate::error::{Exit, Failure};
 
 /// Snapshots kept from a chain that exceeds the per-volume limit. The rest of the limit stays free for new snapshots.
-const KEPT_OF_LONG_CHAIN: usize = 100;
+const LONG_CHAIN_SNAPSHOTS: usize = 100;
 
 type Input = Reader<BufReader<Box<dyn AsyncRead + Unpin>>>;
 
 /// One export file whose header has been read.
-pub(super) struct Link {
+pub(super) struct ExportFile {
     /// Describes the file in error messages.
     pub(super) what: String,
     pub(super) header: Header,
     /// Whether the new volume gets this export's snapshot.
-    pub(super) is_kept: bool,
+    pub(super) keeps_snapshot: bool,
     path: PathBuf,
     /// Kept open only for a pipe. A regular file is reopened when needed, so a long chain needs no extra descriptors.
     input: Option<Input>,
 }
 
 /// Reads all headers and checks that they form a chain. `name` is the new volume's name, for messages.
-pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<Link>, Failure> {
-    let mut chain: Vec<Link> = Vec::new();
+pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<ExportFile>, Failure> {
+    let mut chain: Vec<ExportFile> = Vec::new();
     for path in files {
         let is_stdin = path == Path::new("-");
         let what = if is_stdin { "import the standard input".to_owned() } else { format!("import {}", path.display()) };
-        let (input, header) = open(&path).await.map_err(|error| unreadable(&what, name, error))?;
+        let (input, header) = open(&path).await.map_err(|error| read_failure(&what, name, error))?;
         if let Some(before) = chain.last().map(|link| &link.header.snapshot)
             && header.since.as_ref().is_none_or(|base| base.id != before.id)
         {
@@ -43,20 +43,20 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<Link>, F
             return Err(Failure::new(Exit::Conflict, why).remedy("list all files of the chain, oldest first"));
         }
         let input = (is_stdin || !path.is_file()).then_some(input);
-        chain.push(Link { what, header, is_kept: false, path, input });
+        chain.push(ExportFile { what, header, keeps_snapshot: false, path, input });
     }
-    let (kept, dropped) = kept(&chain.iter().map(Link::snapshot_name).collect::<Vec<_>>());
+    let (kept, dropped) = snapshots_to_keep(&chain.iter().map(ExportFile::snapshot_name).collect::<Vec<_>>());
     if dropped > 0 {
         eprintln!(
             "warning: a volume has at most {MAX_SNAPSHOTS_PER_VOLUME} snapshots; all data is imported, with the newest \
-             {KEPT_OF_LONG_CHAIN} snapshots and without the {dropped} before them"
+             {LONG_CHAIN_SNAPSHOTS} snapshots and without the {dropped} before them"
         );
     }
-    kept.into_iter().for_each(|index| chain[index].is_kept = true);
+    kept.into_iter().for_each(|index| chain[index].keeps_snapshot = true);
     Ok(chain)
 }
 
-impl Link {
+impl ExportFile {
     /// The snapshot's name without its `VOLUME@` prefix.
     pub(super) fn snapshot_name(&self) -> &str {
         self.header.snapshot.name.rsplit('@').next().unwrap_or_default()
@@ -77,11 +77,11 @@ impl Link {
 
 /// Returns the positions whose snapshots are kept, and how many names the limit drops. If a name repeats, as with
 /// rotating backups, the newest wins.
-fn kept(names: &[&str]) -> (Vec<usize>, usize) {
+fn snapshots_to_keep(names: &[&str]) -> (Vec<usize>, usize) {
     let mut seen = BTreeSet::new();
     let mut newest_first: Vec<usize> = (0..names.len()).rev().filter(|index| seen.insert(names[*index])).collect();
     if newest_first.len() > MAX_SNAPSHOTS_PER_VOLUME {
-        newest_first.truncate(KEPT_OF_LONG_CHAIN);
+        newest_first.truncate(LONG_CHAIN_SNAPSHOTS);
     }
     let dropped = seen.len() - newest_first.len();
     (newest_first, dropped)
@@ -96,8 +96,8 @@ async fn open(path: &Path) -> io::Result<(Input, Header)> {
 }
 
 /// Converts a read error. For a file in another format, suggests the tool that can convert it.
-fn unreadable(what: &str, name: &str, error: io::Error) -> Failure {
-    let Some(foreign @ Foreign(magic)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
+fn read_failure(what: &str, name: &str, error: io::Error) -> Failure {
+    let Some(foreign @ UnknownFormat(magic)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Failure::io(what, error);
     };
     let convert = |format: &str| {
@@ -125,11 +125,11 @@ mod tests {
 
     #[test]
     fn the_newest_snapshot_of_each_name_is_kept_as_far_as_the_limit_allows() {
-        assert_eq!(kept(&["full", "mon", "tue", "mon"]), (vec![3, 2, 0], 0));
+        assert_eq!(snapshots_to_keep(&["full", "mon", "tue", "mon"]), (vec![3, 2, 0], 0));
         let names: Vec<String> = (0..127).map(|hour| format!("h{hour}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        assert_eq!(kept(&names[..126]), ((0..126).rev().collect(), 0));
-        assert_eq!(kept(&names), ((27..127).rev().collect(), 27));
+        assert_eq!(snapshots_to_keep(&names[..126]), ((0..126).rev().collect(), 0));
+        assert_eq!(snapshots_to_keep(&names), ((27..127).rev().collect(), 27));
     }
 
     #[tokio::test]

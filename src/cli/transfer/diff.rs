@@ -5,12 +5,12 @@ use std::{io, ops::Range};
 use super::{
     Progress,
     access::{Client, ClientArgs},
-    base_of,
+    find_base_snapshot,
     nbd::Disk,
     read_only_snapshot,
 };
 use crate::{
-    cli::{Tool, complete::Of},
+    cli::{CommandEnv, complete::NameKind},
     client::Session,
     error::Failure,
     output::{Document, Record, Value},
@@ -19,20 +19,20 @@ use crate::{
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
-    #[arg(add = Of::Snapshots.candidates())]
+    #[arg(add = NameKind::Snapshots.candidates())]
     from: String,
-    #[arg(add = Of::Snapshots.candidates())]
+    #[arg(add = NameKind::Snapshots.candidates())]
     to: String,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-pub(in crate::cli) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<(), Failure> {
+pub(in crate::cli) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let to = read_only_snapshot(session, &args.to).await?;
-    let from = base_of(session, &to, &args.from).await?;
+    let from = find_base_snapshot(session, &to, &args.from).await?;
     let client = Client::choose(session, args.client).await?;
     let extents = client
-        .reading(&to, Some(&from), async |disk| all_extents(disk).await.map_err(|error| client.failure(error)))
+        .with_snapshot(&to, Some(&from), async |disk| all_extents(disk).await.map_err(|error| client.failure(error)))
         .await?;
     let record = |extent: &Range<u64>| {
         let length = extent.end - extent.start;
@@ -42,7 +42,7 @@ pub(in crate::cli) async fn run(args: Args, tool: &Tool, session: &Session) -> R
             Value::Bytes(length),
         )
     };
-    tool.print(&Document::List("differences", extents.iter().map(record).collect()))?;
+    env.print(&Document::List("differences", extents.iter().map(record).collect()))?;
     if from.size_bytes != to.size_bytes {
         eprintln!("the size changed from {} to {}", format_size(from.size_bytes), format_size(to.size_bytes));
     }
@@ -58,7 +58,7 @@ async fn all_extents(disk: &mut Disk) -> io::Result<Vec<Range<u64>>> {
                 Some(_) | None => all.push(extent),
             }
         }
-        progress.reached(offset);
+        progress.update(offset);
     }
     Ok(all)
 }

@@ -12,13 +12,13 @@ use tokio::io::{AsyncWrite, BufWriter};
 use super::{
     Progress,
     access::{Client, ClientArgs},
-    base_of,
+    find_base_snapshot,
     nbd::{BATCH, Disk},
     read_only_snapshot,
     stream::{self, Header, MAX_RECORD, Origin, Writer},
 };
 use crate::{
-    cli::complete::Of,
+    cli::complete::NameKind,
     client::Session,
     error::{Exit, Failure},
     units::format_size,
@@ -26,13 +26,13 @@ use crate::{
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
-    #[arg(add = Of::Snapshots.candidates())]
+    #[arg(add = NameKind::Snapshots.candidates())]
     snapshot: String,
     /// The file to create; it appears only when complete. `-` is standard output.
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Export only the changes since this snapshot.
-    #[arg(long, value_name = "SNAPSHOT", add = Of::Snapshots.candidates())]
+    #[arg(long, value_name = "SNAPSHOT", add = NameKind::Snapshots.candidates())]
     since: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -50,7 +50,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
     }
     let snapshot = read_only_snapshot(session, &args.snapshot).await?;
     let base = match &args.since {
-        Some(name) => Some(base_of(session, &snapshot, name).await?),
+        Some(name) => Some(find_base_snapshot(session, &snapshot, name).await?),
         None => None,
     };
     let (size_bytes, encrypted) = (snapshot.size_bytes, !snapshot.wrapped_key.is_empty());
@@ -63,7 +63,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         true => copy(&client, disk, &header, &mut tokio::io::stdout()).await,
         false => copy_to_file(&client, disk, &header, &args.file).await,
     };
-    let bytes = client.reading(&snapshot, base.as_ref(), export).await?;
+    let bytes = client.with_snapshot(&snapshot, base.as_ref(), export).await?;
     eprintln!("exported {} with {} of data", snapshot.name, format_size(bytes));
     Ok(())
 }
@@ -100,23 +100,24 @@ async fn copy(
     let mut writer = Writer::begin(output, header).await.map_err(unwritten)?;
     let (mut offset, mut bytes, mut progress) = (0, 0, Progress::new(disk.size));
     while offset < disk.size {
-        let pieces: Vec<_> = disk.extents(&mut offset).await.map_err(unread)?.into_iter().flat_map(pieces).collect();
+        let pieces: Vec<_> =
+            disk.extents(&mut offset).await.map_err(unread)?.into_iter().flat_map(split_extent).collect();
         for batch in pieces.chunks(BATCH) {
             let data = disk.read(batch).await.map_err(unread)?;
             let records = batch.iter().zip(&data).flat_map(|(piece, data)| stream::records(piece.start, data));
             for record in records.filter(|record| record.data.is_some() || header.since.is_some()) {
                 writer.record(&record).await.map_err(unwritten)?;
                 bytes += record.data.map_or(0, |data| data.len() as u64);
-                progress.reached(record.offset);
+                progress.update(record.offset);
             }
         }
-        progress.reached(offset);
+        progress.update(offset);
     }
     writer.finish().await.map_err(unwritten)?;
     Ok(bytes)
 }
 
-fn pieces(extent: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn split_extent(extent: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let end = extent.end;
     extent.step_by(MAX_RECORD as usize).map(move |start| start..end.min(start + MAX_RECORD))
 }

@@ -16,20 +16,20 @@ use pflex_proto::{
         relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
     },
     reference::by_id,
-    tree::Full,
+    tree::TreeError,
 };
 
 use super::{
     FRESH, Progress,
     access::{Client, ClientArgs},
-    chain::{self, Link},
+    chain::{self, ExportFile},
     export::origin,
     nbd::{BATCH, Disk},
     stream::{Header, Origin},
     unfinished::{self, PREFIX, TARGET_LABEL},
 };
 use crate::{
-    cli::{complete::Of, snapshot, volume::new_key},
+    cli::{complete::NameKind, snapshot, volume::new_key},
     client::{Session, ask, change},
     error::{Exit, Failure},
 };
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Args {
     #[arg(default_value = "-")]
     files: Vec<PathBuf>,
     /// The pool [default: default]. If the first file is incremental, the volume is created in the pool of its base.
-    #[arg(long, add = Of::Pools.candidates())]
+    #[arg(long, add = NameKind::Pools.candidates())]
     pool: Option<String>,
     /// Encrypt the volume, as `volume create` does. If the first file is incremental, the base's key is used.
     #[arg(long, value_name = "FILE")]
@@ -61,14 +61,14 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
     let Args { name, files, pool, key_file, client } = args;
     let chain = chain::read(files, &name).await?;
     let client = Client::choose(session, client).await?;
-    unfinished::clear(session, &name).await?;
+    unfinished::remove_abandoned(session, &name).await?;
     let volume = create(session, &chain[0].header, pool, key_file.as_deref()).await?;
-    let mut is_whole = false;
+    let mut is_complete = false;
     let import = async {
         label(session, &volume, TARGET_LABEL, &name).await?;
         unfinished::yield_to_earlier(session, &name, &volume).await?;
-        fill(session, &client, volume.clone(), chain).await?;
-        is_whole = true;
+        write_chain(session, &client, volume.clone(), chain).await?;
+        is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
         let renamed = change!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
         // The data is complete, so even if the rename failed, the next import must not delete this volume.
@@ -84,10 +84,10 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
             // The reply to the rename still has the temporary mapping.
             Ok(unfinished::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
         }
-        Err(failure) if is_whole => {
-            Err(failure.also(Some(format!("the data is in volume {} ({})", by_id(volume.id), volume.name))))
+        Err(failure) if is_complete => {
+            Err(failure.add_remedy(Some(format!("the data is in volume {} ({})", by_id(volume.id), volume.name))))
         }
-        Err(failure) => Err(failure.also(Some(match unfinished::discard(session, volume.id).await {
+        Err(failure) => Err(failure.add_remedy(Some(match unfinished::discard(session, volume.id).await {
             Ok(()) => "nothing was imported".to_owned(),
             Err(_) => format!("volume {} is left over until the next import of {name}", volume.name),
         }))),
@@ -131,7 +131,7 @@ async fn create(
 
 /// Finds the base snapshot or its newest import. A snapshot that was made writable may have changed and is skipped.
 async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> {
-    let imported = labelled(session, ORIGIN_LABEL, &base.id).await?;
+    let imported = volumes_with_label(session, ORIGIN_LABEL, &base.id).await?;
     let fits =
         |snapshot: &Volume| snapshot.frozen && (imported.contains(&snapshot.id) || origin(snapshot).id == base.id);
     let candidates = snapshot::list(session, FRESH, "", None).await?.into_iter().filter(fits);
@@ -161,7 +161,12 @@ async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Resu
 }
 
 /// Writes the whole chain. The volume stays open between files, so that other imports see this one is running.
-async fn fill(session: &Session, client: &Client<'_>, mut volume: Volume, chain: Vec<Link>) -> Result<(), Failure> {
+async fn write_chain(
+    session: &Session,
+    client: &Client<'_>,
+    mut volume: Volume,
+    chain: Vec<ExportFile>,
+) -> Result<(), Failure> {
     let mut disk = client.open(&volume, None).await?;
     for mut link in chain {
         if link.header.size_bytes != volume.size_bytes {
@@ -169,7 +174,7 @@ async fn fill(session: &Session, client: &Client<'_>, mut volume: Volume, chain:
             disk = client.open(&volume, None).await?;
         }
         write(client, &mut disk, &mut link).await?;
-        if link.is_kept {
+        if link.keeps_snapshot {
             let taken = take_snapshot(session, &volume, &link).await?;
             label(session, &taken, ORIGIN_LABEL, &link.header.snapshot.id).await?;
         }
@@ -177,11 +182,11 @@ async fn fill(session: &Session, client: &Client<'_>, mut volume: Volume, chain:
     Ok(())
 }
 
-async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut Link) -> Result<(), Failure> {
+async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut ExportFile) -> Result<(), Failure> {
     let unwritten = |error| client.failure(error);
     let (mut reader, mut batch, mut progress) = (link.records().await?, Vec::new(), Progress::new(disk.size));
     while let Some(record) = reader.next().await.map_err(|error| Failure::io(&link.what, error))? {
-        progress.reached(record.offset);
+        progress.update(record.offset);
         batch.push(record);
         if batch.len() == BATCH {
             disk.write(&std::mem::take(&mut batch)).await.map_err(unwritten)?;
@@ -193,12 +198,12 @@ async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut Link) -> Result<
 
 /// Takes the file's snapshot. A clone inherits the layers of all earlier imports, so it is flattened when they reach
 /// the limit.
-async fn take_snapshot(session: &Session, volume: &Volume, link: &Link) -> Result<Volume, Failure> {
+async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) -> Result<Volume, Failure> {
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
     let take = async || change!(session, &link.what, SnapshotsClient.create(request.clone()));
     let taken = match take().await {
-        Err(failure) if failure.to_string().contains(&Full::Deep.to_string()) => {
+        Err(failure) if failure.to_string().contains(&TreeError::ChainTooLong.to_string()) => {
             eprintln!("the base has too many snapshots below it; copying the shared data into the new volume");
             flatten(session, volume).await?;
             take().await?
@@ -228,7 +233,7 @@ async fn label(session: &Session, volume: &Volume, key: &str, value: &str) -> Re
 }
 
 /// The ids of the volumes with this label.
-pub(super) async fn labelled(session: &Session, key: &str, value: &str) -> Result<Vec<u64>, Failure> {
+pub(super) async fn volumes_with_label(session: &Session, key: &str, value: &str) -> Result<Vec<u64>, Failure> {
     let request = pb::ListPropertiesRequest { kind: EntityKind::Volume.into(), ..Default::default() };
     let rows = ask!(session, "list labels", FRESH, PropertiesClient.list(request))?.rows;
     Ok(rows.iter().filter(|row| row.labels.get(key).is_some_and(|found| found == value)).map(|row| row.id).collect())

@@ -36,7 +36,7 @@ pub(super) async fn while_mapped<T>(
     let holder = MappingHolder { volume_id: volume.id, sdc_id: sdc.id, holder: rand::random() };
     let request = AcquireMappingRequest { request: None, holder: Some(holder), access: access.into() };
     let acquired = match change!(session, &what, TemporaryMappingsClient.acquire(request)) {
-        Err(failure) if failure.is_of_an_unknown_method() => false,
+        Err(failure) if failure.is_unimplemented() => false,
         reply => reply?.acquired,
     };
     if acquired {
@@ -48,10 +48,11 @@ pub(super) async fn while_mapped<T>(
         let outcome = tokio::select! {
             biased;
             outcome = signals.interrupt(work) => outcome,
-            () = renewing => Err(lost(volume, sdc)),
+            () = renewing => Err(mapping_lost(volume, sdc)),
         };
         // The NBD connection breaks before a renewal fails, and its error does not say why.
-        let outcome = if outcome.is_err() && is_lost(session, holder).await { Err(lost(volume, sdc)) } else { outcome };
+        let outcome =
+            if outcome.is_err() && is_lost(session, holder).await { Err(mapping_lost(volume, sdc)) } else { outcome };
         let what = format!("unmap {}", volume.name);
         if let Err(failure) = ask!(session, &what, FRESH, TemporaryMappingsClient.release(holder)) {
             eprintln!("warning: {}", failure.remedy("the mapping will expire"));
@@ -82,12 +83,12 @@ pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Resul
 
 /// Renews the mapping, and returns whether the leader says that it is gone.
 async fn is_lost(session: &Session, holder: MappingHolder) -> bool {
-    let session = session.within(RENEW_TIMEOUT);
+    let session = session.with_timeout(RENEW_TIMEOUT);
     let renewed = ask!(session, "renew a mapping", FRESH, TemporaryMappingsClient.renew(holder));
     renewed.is_err_and(|failure| failure.exit() == Exit::NotFound)
 }
 
-fn lost(volume: &Volume, sdc: &Sdc) -> Failure {
+fn mapping_lost(volume: &Volume, sdc: &Sdc) -> Failure {
     let cause =
         "it was unmapped, or this command was suspended or cut off from the MDMs for longer than health.stale_ms";
     Failure::new(Exit::Failed, format!("{} is no longer mapped to {}: {cause}", volume.name, sdc.name))

@@ -40,7 +40,7 @@ async fn read_only_snapshot(session: &Session, name: &str) -> Result<Volume, Fai
 }
 
 /// Finds the snapshot to compare `newer` with. A name without `@` refers to a snapshot of the same volume.
-async fn base_of(session: &Session, newer: &Volume, name: &str) -> Result<Volume, Failure> {
+async fn find_base_snapshot(session: &Session, newer: &Volume, name: &str) -> Result<Volume, Failure> {
     let volume = newer.name.rsplit_once('@').filter(|_| !name.contains(['@', ':']));
     let name = volume.map_or_else(|| name.to_owned(), |(volume, _)| format!("{volume}@{name}"));
     let base = read_only_snapshot(session, &name).await?;
@@ -54,17 +54,17 @@ async fn base_of(session: &Session, newer: &Volume, name: &str) -> Result<Volume
 /// Prints a percentage to a terminal once per second, overwriting the previous one.
 struct Progress {
     size: u64,
-    shown: Instant,
+    last_shown: Instant,
 }
 
 impl Progress {
     fn new(size: u64) -> Self {
-        Self { size, shown: Instant::now() }
+        Self { size, last_shown: Instant::now() }
     }
 
-    fn reached(&mut self, offset: u64) {
-        if self.shown.elapsed() >= Duration::from_secs(1) {
-            self.shown = Instant::now();
+    fn update(&mut self, offset: u64) {
+        if self.last_shown.elapsed() >= Duration::from_secs(1) {
+            self.last_shown = Instant::now();
             if io::stderr().is_terminal() {
                 eprint!("{:3} %\r", u128::from(offset) * 100 / u128::from(self.size.max(1)));
             }

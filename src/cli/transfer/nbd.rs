@@ -21,7 +21,7 @@ pub(super) const BATCH: usize = 32;
 /// The range covered by one block status request.
 const STATUS_BYTES: u64 = 1 << 30;
 /// Timeout for one batch; longer than a storage client retries an IO.
-const PATIENCE: Duration = Duration::from_secs(600);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for each step of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Option replies with this bit set are errors.
@@ -37,7 +37,7 @@ pub(crate) async fn refusal(address: SocketAddr, export: &str) -> io::Result<Opt
     let socket = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await??;
     let mut disk = timeout(PROBE_TIMEOUT, Disk::handshake(Box::new(socket))).await??;
     // No further information is requested.
-    let request = [&counted(export)[..], &0_u16.to_be_bytes()].concat();
+    let request = [&length_prefixed(export)[..], &0_u16.to_be_bytes()].concat();
     let replies = timeout(PROBE_TIMEOUT, disk.try_option(option::INFO, &request)).await??;
     timeout(PROBE_TIMEOUT, disk.send_option(option::ABORT, &[])).await??;
     Ok(replies.err().map(|error| error.message))
@@ -57,7 +57,7 @@ pub(super) struct Disk {
     pub(super) size: u64,
     pub(super) description: String,
     /// Whether `extents` returns ranges that differ from another snapshot instead of ranges that hold data.
-    compares: bool,
+    is_diff: bool,
 }
 
 impl Disk {
@@ -70,19 +70,20 @@ impl Disk {
         since: Option<&str>,
     ) -> io::Result<Self> {
         let mut disk = Self::handshake(socket).await?;
-        disk.compares = since.is_some();
+        disk.is_diff = since.is_some();
         if let Some((connector, host)) = tls {
             disk.option(option::STARTTLS, &[]).await?;
             disk.socket = BufStream::new(Box::new(connector.connect(host, disk.socket.into_inner()).await?));
         }
         disk.option(option::STRUCTURED_REPLY, &[]).await?;
         let context = since.map_or_else(|| wire::BASE_ALLOCATION.to_owned(), |base| format!("{}{base}", wire::SINCE));
-        let query = [&counted(export)[..], &1_u32.to_be_bytes(), &counted(&context)].concat();
+        let query = [&length_prefixed(export)[..], &1_u32.to_be_bytes(), &length_prefixed(&context)].concat();
         if disk.option(option::SET_META_CONTEXT, &query).await?.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, format!("it does not offer {context}")));
         }
-        let wish = [&counted(export)[..], &1_u16.to_be_bytes(), &info::DESCRIPTION.to_be_bytes()].concat();
-        for reply in disk.option(option::GO, &wish).await? {
+        let go_request =
+            [&length_prefixed(export)[..], &1_u16.to_be_bytes(), &info::DESCRIPTION.to_be_bytes()].concat();
+        for reply in disk.option(option::GO, &go_request).await? {
             let mut reply = reply.as_slice();
             match reply.read_u16().await? {
                 info::EXPORT => disk.size = reply.read_u64().await?,
@@ -101,7 +102,7 @@ impl Disk {
         }
         socket.read_u16().await?;
         socket.write_u32(wire::FLAG_FIXED_NEWSTYLE.into()).await?;
-        Ok(Self { socket, size: 0, description: String::new(), compares: false })
+        Ok(Self { socket, size: 0, description: String::new(), is_diff: false })
     }
 
     /// Returns the data or changed ranges from `*offset` on, and advances `offset` past the part that the reply covers.
@@ -118,7 +119,7 @@ impl Disk {
                 return Err(malformed());
             }
             *offset = range.end;
-            let wanted = if self.compares { flags & wire::state::CHANGED != 0 } else { flags & wire::state::ZERO == 0 };
+            let wanted = if self.is_diff { flags & wire::state::CHANGED != 0 } else { flags & wire::state::ZERO == 0 };
             found.extend(wanted.then_some(range));
         }
         Ok(found)
@@ -166,7 +167,7 @@ impl Disk {
             }
             payloads.into_iter().collect::<Option<_>>().ok_or_else(malformed)
         };
-        timeout(PATIENCE, exchange).await?
+        timeout(BATCH_TIMEOUT, exchange).await?
     }
 
     /// Cookie and payload. With unfragmented reads and one context, a storage client answers each request in one chunk.
@@ -219,7 +220,7 @@ impl Disk {
     async fn send_option(&mut self, option: u32, data: &[u8]) -> io::Result<()> {
         self.socket.write_u64(wire::OPTION_MAGIC).await?;
         self.socket.write_u32(option).await?;
-        self.socket.write_all(&counted(data)).await?;
+        self.socket.write_all(&length_prefixed(data)).await?;
         self.socket.flush().await
     }
 
@@ -234,7 +235,7 @@ impl Disk {
     }
 }
 
-fn counted(bytes: impl AsRef<[u8]>) -> Vec<u8> {
+fn length_prefixed(bytes: impl AsRef<[u8]>) -> Vec<u8> {
     [&(bytes.as_ref().len() as u32).to_be_bytes(), bytes.as_ref()].concat()
 }
 
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_there_is_an_error() {
+    async fn a_refused_connection_is_an_error() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         drop(listener);

@@ -51,7 +51,7 @@ pub(super) struct Origin {
 /// The error for a file of another format, with its first bytes.
 #[derive(Debug, thiserror::Error)]
 #[error("it was not written by `pflex volume export`")]
-pub(super) struct Foreign(pub(super) [u8; 8]);
+pub(super) struct UnknownFormat(pub(super) [u8; 8]);
 
 /// A range of the volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -120,17 +120,17 @@ pub(super) struct Reader<R> {
     /// Bytes read so far.
     position: u64,
     /// The part of the volume in which the next record may lie.
-    rest: std::ops::Range<u64>,
+    remaining: std::ops::Range<u64>,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
     pub(super) async fn begin(input: R) -> io::Result<(Self, Header)> {
-        let mut reader = Self { input, digest: Context::new(&SHA256), position: 0, rest: 0..0 };
-        let magic = reader.take().await?;
+        let mut reader = Self { input, digest: Context::new(&SHA256), position: 0, remaining: 0..0 };
+        let magic = reader.read_array().await?;
         if magic != MAGIC {
-            return Err(io::Error::other(Foreign(magic)));
+            return Err(io::Error::other(UnknownFormat(magic)));
         }
-        let version = u32::from_le_bytes(reader.take().await?);
+        let version = u32::from_le_bytes(reader.read_array().await?);
         if version != VERSION {
             return Err(io::Error::other(format!("it has format {version}, and this build reads format {VERSION}")));
         }
@@ -138,7 +138,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Err(reader.damaged("the header is missing"));
         };
         let header: Header = serde_json::from_slice(&json)?;
-        reader.rest = 0..header.size_bytes;
+        reader.remaining = 0..header.size_bytes;
         Ok((reader, header))
     }
 
@@ -148,8 +148,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let (kind, record) = self.frame().await?;
         let end = record.offset.saturating_add(record.length);
         match kind {
-            DATA | ZEROS if record.offset >= self.rest.start && end <= self.rest.end => {
-                self.rest.start = end;
+            DATA | ZEROS if record.offset >= self.remaining.start && end <= self.remaining.end => {
+                self.remaining.start = end;
                 Ok(Some(record))
             }
             END if record.data.as_deref() != Some(before.finish().as_ref()) => Err(self.damaged("the digest is wrong")),
@@ -162,25 +162,26 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     async fn frame(&mut self) -> io::Result<(u32, Record)> {
-        let kind = u32::from_le_bytes(self.take().await?);
-        let (offset, length) = (u64::from_le_bytes(self.take().await?), u64::from_le_bytes(self.take().await?));
+        let kind = u32::from_le_bytes(self.read_array().await?);
+        let (offset, length) =
+            (u64::from_le_bytes(self.read_array().await?), u64::from_le_bytes(self.read_array().await?));
         if length > MAX_RECORD {
             return Err(self.damaged("a record is too long"));
         }
         let mut payload = vec![0; if kind == ZEROS { 0 } else { length as usize }];
-        self.fill(&mut payload).await?;
-        if self.take().await? != checksum(&frame_head(kind, offset, length), &payload) {
+        self.read_exact(&mut payload).await?;
+        if self.read_array().await? != checksum(&frame_head(kind, offset, length), &payload) {
             return Err(self.damaged("a checksum is wrong"));
         }
         Ok((kind, Record { offset, length, data: (kind != ZEROS).then_some(payload) }))
     }
 
-    async fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+    async fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.fill(&mut bytes).await.map(|()| bytes)
+        self.read_exact(&mut bytes).await.map(|()| bytes)
     }
 
-    async fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
+    async fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
         match self.input.read_exact(bytes).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Err(self.damaged("the export is truncated"));
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn any_cut_changed_byte_or_missing_frame_is_found() {
+    async fn truncation_corruption_and_missing_frames_are_detected() {
         let good = written(&sample()).await;
         for at in 0..good.len() {
             let mut changed = good.clone();
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_zeros_take_no_room() {
+    fn zero_blocks_have_no_payload() {
         let mut data = vec![0; 4 * 4096];
         data[2 * 4096 + 7] = 1;
         let found: Vec<_> =

@@ -14,10 +14,10 @@ use pflex_proto::{
     reference::by_id,
 };
 
-use super::{FRESH, import::labelled, mapping::unmap};
+use super::{FRESH, import::volumes_with_label, mapping::unmap};
 use crate::{
     cli::{
-        names::{all, one},
+        names::{list_all, list_named},
         sdc_stats::connections,
         snapshot,
     },
@@ -30,16 +30,16 @@ pub(super) const TARGET_LABEL: &str = "import.as";
 /// The name prefix of temporary volumes.
 pub(super) const PREFIX: &str = "importing-";
 /// Long enough to observe a running import, which renews its mapping every second and keeps its volume open.
-const QUIET: Duration = Duration::from_secs(5);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(5);
 /// Longer than the default lifetime of a mapping that is not renewed.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Deletes the leftovers of killed imports of `name`. Fails if the name is taken or another import of it is running.
-pub(super) async fn clear(session: &Session, name: &str) -> Result<(), Failure> {
+pub(super) async fn remove_abandoned(session: &Session, name: &str) -> Result<(), Failure> {
     for volume in imports_of(session, name).await? {
         if is_in_use(session, &volume).await? {
-            return Err(running(name, &volume));
+            return Err(already_running(name, &volume));
         }
         // An import that has finished meanwhile has no mapping either.
         if imports_of(session, name).await?.iter().any(|still| still.id == volume.id) {
@@ -53,7 +53,7 @@ pub(super) async fn clear(session: &Session, name: &str) -> Result<(), Failure> 
 /// Resolves a race between two imports of one name: the one with the older volume continues.
 pub(super) async fn yield_to_earlier(session: &Session, name: &str, own: &Volume) -> Result<(), Failure> {
     let earlier = imports_of(session, name).await?.into_iter().find(|it| it.id < own.id && !it.mappings.is_empty());
-    earlier.map_or(Ok(()), |volume| Err(running(name, &volume)))
+    earlier.map_or(Ok(()), |volume| Err(already_running(name, &volume)))
 }
 
 /// Deletes a temporary volume with its mappings and snapshots, unless another import has done so.
@@ -82,12 +82,12 @@ pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
 
 /// The temporary volumes whose final name is `name`. Fails if that name is taken.
 async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failure> {
-    let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(all(FRESH)))?.volumes;
+    let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
     if let Some(taken) = volumes.iter().find(|volume| volume.name.split('@').next() == Some(name)) {
         return Err(Failure::new(Exit::Conflict, format!("import volume {name}: {} exists", taken.name))
             .remedy("an import creates a new volume, so choose another name"));
     }
-    let ids = labelled(session, TARGET_LABEL, name).await?;
+    let ids = volumes_with_label(session, TARGET_LABEL, name).await?;
     volumes.retain(|volume| ids.contains(&volume.id) && volume.name.starts_with(PREFIX));
     Ok(volumes)
 }
@@ -108,11 +108,11 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
         let idle = idle_ms(session, volume).await?;
         let was_renewed = idle.zip(last_idle).is_some_and(|(now, before)| now < before);
         // The client closes the connection of a killed import only after its last writes have finished.
-        let stays_open = open.is_some_and(|open| open > 0) && started.elapsed() >= QUIET;
+        let stays_open = open.is_some_and(|open| open > 0) && started.elapsed() >= OBSERVATION_PERIOD;
         if was_renewed || stays_open || started.elapsed() >= MAX_WAIT {
             return Ok(true);
         }
-        if started.elapsed() >= QUIET && (open == Some(0) || idle.is_none()) {
+        if started.elapsed() >= OBSERVATION_PERIOD && (open == Some(0) || idle.is_none()) {
             // If the client does not answer, only an expiring mapping proves abandonment, and a permanent one never
             // expires.
             return Ok(open.is_none());
@@ -126,20 +126,20 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
 async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Failure> {
     let request = pb::ListTemporaryMappingsRequest { volume_id: volume.id };
     match ask!(session, "list temporary mappings", FRESH, TemporaryMappingsClient.list(request)) {
-        Err(failure) if failure.is_of_an_unknown_method() => Ok(None),
+        Err(failure) if failure.is_unimplemented() => Ok(None),
         reply => Ok(reply?.mappings.iter().map(|mapping| mapping.idle_ms).min()),
     }
 }
 
 /// The volume as it is now; none if it was deleted.
 pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, Failure> {
-    match ask!(session, "find a volume", FRESH, AdminClient.list_volumes(one(FRESH, &by_id(id)))) {
+    match ask!(session, "find a volume", FRESH, AdminClient.list_volumes(list_named(FRESH, &by_id(id)))) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(None),
         reply => Ok(reply?.volumes.pop()),
     }
 }
 
-fn running(name: &str, volume: &Volume) -> Failure {
+fn already_running(name: &str, volume: &Volume) -> Failure {
     let what = format!("import volume {name}: another import of {name} is running, into volume {}", volume.name);
     Failure::new(Exit::Conflict, what)
         .remedy(format!("wait for it or choose another name; if it was killed, unmap {} and try again", volume.name))

@@ -6,16 +6,21 @@ use pflex_proto::pb::{
     SetAccessLimitRequest, admin_client::AdminClient, properties_client::PropertiesClient,
 };
 
-use super::{Rights, Tool, find};
+use super::{CommandEnv, Rights, find};
 use crate::{
-    cli::names::{one, only},
+    cli::names::{expect_one, list_named},
     client::{Freshness, Session, ask, change},
     error::Failure,
     output::{Document, Record},
 };
 
 /// Sets the access limit if one is given, and prints the effective limit.
-pub(super) async fn limit(tool: &Tool, session: &Session, name: String, limit: Option<Rights>) -> Result<(), Failure> {
+pub(super) async fn limit(
+    env: &CommandEnv,
+    session: &Session,
+    name: String,
+    limit: Option<Rights>,
+) -> Result<(), Failure> {
     let (what, fresh) = (format!("access limit of volume {name}"), Freshness::Linearizable);
     if let Some(limit) = limit {
         let request = SetAccessLimitRequest { request: None, volume: name.clone(), read_only: limit == Rights::Ro };
@@ -26,7 +31,7 @@ pub(super) async fn limit(tool: &Tool, session: &Session, name: String, limit: O
     let rows = ask!(session, &what, fresh, PropertiesClient.list(request))?.rows;
     let limit = if volume.frozen || rows.iter().any(|row| row.read_only) { "ro" } else { "rw" };
     let record = Record::new(&volume.name).column("name", "NAME", &volume.name);
-    tool.print(&Document::One(record.column("access_limit", "ACCESS LIMIT", limit)))
+    env.print(&Document::One(record.column("access_limit", "ACCESS LIMIT", limit)))
 }
 
 /// Maps a volume. An existing mapping keeps the access and the limits that are not given.
@@ -38,8 +43,8 @@ pub(super) async fn map(
 ) -> Result<MappingReply, Failure> {
     let fresh = Freshness::Linearizable;
     let volume = find(session, fresh, "map", &request.volume).await?;
-    let clients = ask!(session, what, fresh, AdminClient.list_sdcs(one(fresh, &request.sdc)))?.sdcs;
-    let sdc_id = only(clients, "sdc", &request.sdc)?.sdc.unwrap_or_default().id;
+    let clients = ask!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, &request.sdc)))?.sdcs;
+    let sdc_id = expect_one(clients, "sdc", &request.sdc)?.sdc.unwrap_or_default().id;
     let access = match rights {
         Some(Rights::Rw) => Access::ReadWrite,
         Some(Rights::Ro) => Access::ReadOnly,

@@ -9,11 +9,11 @@ use pflex_proto::{
     pb::{ListPgsRequest, ListRequest, Pg, Pool, Volume, admin_client::AdminClient},
 };
 
-use super::{Tool, find};
+use super::{CommandEnv, find};
 use crate::{
     cli::{
-        complete::Of,
-        names::{Names, all},
+        complete::NameKind,
+        names::{Names, list_all},
         view::ViewArgs,
     },
     client::{Freshness, Session, ask},
@@ -26,7 +26,7 @@ const DEFAULT_COUNT: u64 = 1_024;
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
-    #[arg(add = Of::Volumes.candidates())]
+    #[arg(add = NameKind::Volumes.candidates())]
     name: String,
     /// The first chunk to show.
     #[arg(long, default_value_t = 0)]
@@ -38,9 +38,9 @@ pub(in crate::cli) struct Args {
     view: ViewArgs,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<(), Failure> {
+pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     args.view
-        .show(tool, async || {
+        .show(env, async || {
             let fresh = args.view.freshness();
             let volume = find(session, fresh, "show chunks of", &args.name).await?;
             let pool = pool_of(session, fresh, &volume).await?;
@@ -53,7 +53,7 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
 }
 
 async fn pool_of(session: &Session, fresh: Freshness, volume: &Volume) -> Result<Pool, Failure> {
-    let request: ListRequest = all(fresh);
+    let request: ListRequest = list_all(fresh);
     let pools = ask!(session, "list pools", fresh, AdminClient.list_pools(request))?.pools;
     pools.into_iter().filter_map(|row| row.pool).find(|pool| pool.id == volume.pool_id).ok_or_else(|| {
         Failure::new(Exit::Failed, format!("pool #{} of volume {} no longer exists", volume.pool_id, volume.name))
@@ -80,14 +80,16 @@ fn records(
         let index = pg_of(VtreeId(volume.vtree_id), ChunkIndex(chunk), pool.pg_count).0;
         let pg = by_index.get(&index);
         let primary = pg.map(|pg| pg.primary_device_id).filter(|device| *device != 0);
-        let in_sync = pg.map(|pg| pg.in_sync.iter().map(|member| devices.of(member.device_id)).collect::<Vec<_>>());
-        let replicas = pg.map(|pg| pg.replica_device_ids.iter().map(|device| devices.of(*device)).collect::<Vec<_>>());
+        let in_sync =
+            pg.map(|pg| pg.in_sync.iter().map(|member| devices.name_of(member.device_id)).collect::<Vec<_>>());
+        let replicas =
+            pg.map(|pg| pg.replica_device_ids.iter().map(|device| devices.name_of(*device)).collect::<Vec<_>>());
         Record::new(chunk)
             .column("chunk", "CHUNK", chunk)
             .column("offset_bytes", "OFFSET", Value::Bytes(chunk * u64::from(CHUNK_SIZE)))
             .column("pg", "PG", format!("{}.{index}", pool.id))
             .column("epoch", "EPOCH", pg.map(|pg| pg.epoch))
-            .column("primary", "PRIMARY", primary.map(|device| devices.of(device)))
+            .column("primary", "PRIMARY", primary.map(|device| devices.name_of(device)))
             .column("in_sync", "IN SYNC", in_sync)
             .wide("replicas", "REPLICAS", replicas)
     };
@@ -105,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_chunk_may_be_a_part_and_the_range_is_clipped() {
+    fn the_last_chunk_may_be_partial_and_the_range_is_clipped() {
         let volume = Volume { size_bytes: 2 * 1_048_576 + 4_096, vtree_id: 7, ..Volume::default() };
         let pgs: Vec<Pg> =
             (0..4).map(|index| Pg { id: Some(PgId { pool_id: 1, index }), epoch: 3, ..Pg::default() }).collect();
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_pool_is_an_error_and_not_a_wrong_place() {
+    fn an_invalid_pg_count_is_an_error() {
         assert!(records(&Volume::default(), &pool(0), &[], &Names::default(), 0, 1).is_err());
     }
 }

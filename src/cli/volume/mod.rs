@@ -27,23 +27,23 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    Target, Tool,
-    complete::Of,
-    names::{all, one, only},
+    CommandEnv, Target,
+    complete::NameKind,
+    names::{expect_one, list_all, list_named},
     snapshot,
     transfer::{export, import},
     view::ViewArgs,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     output::Document,
     units::{format_size, parse_new_size, parse_rate, parse_volume_size},
 };
 use record::Lookup;
 pub(crate) use record::warn_without_data;
-pub(super) use unmap::revoked;
+pub(super) use unmap::wait_for_revocation;
 
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = true)]
@@ -82,7 +82,7 @@ pub(super) enum Verb {
         #[arg(long, value_parser = parse_volume_size)]
         size: u64,
         /// The pool that stores the volume.
-        #[arg(long, default_value = "default", add = Of::Pools.candidates())]
+        #[arg(long, default_value = "default", add = NameKind::Pools.candidates())]
         pool: String,
         /// How IO is authorised: by a token renewed every 15 s, or by one token per operation, which the MDM leader
         /// signs and records before the operation starts. Per-IO tokens cost one Raft commit per batch of operations,
@@ -100,7 +100,7 @@ pub(super) enum Verb {
     /// Create a thin clone of a snapshot or of a volume's current content. No data is copied.
     #[command(after_help = "Example:\n  pflex volume clone db@monday db-test")]
     Clone {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         source: String,
         name: String,
     },
@@ -113,7 +113,7 @@ pub(super) enum Verb {
     /// Show a volume.
     #[command(after_help = "Example:\n  pflex volume show db")]
     Show {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         name: String,
         #[command(flatten)]
         view: ViewArgs,
@@ -121,14 +121,14 @@ pub(super) enum Verb {
     /// Rename a volume.
     #[command(after_help = "Example:\n  pflex volume rename db db-old")]
     Rename {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         name: String,
         new_name: String,
     },
     /// Grow or shrink a volume online. Before shrinking it, shrink the file system on it.
     #[command(after_help = "Example:\n  pflex volume resize db --size 20GiB")]
     Resize {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         name: String,
         /// The new size, like 20GiB, or an increase, like +5G; rounded up to a multiple of 4KiB.
         #[arg(long, value_parser = parse_new_size)]
@@ -149,9 +149,9 @@ pub(super) enum Verb {
     /// given options.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
     Map {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         volume: String,
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         sdc: String,
         /// The access mode [default for a new mapping: rw, or ro for a read-only snapshot].
         #[arg(long, value_enum)]
@@ -173,7 +173,7 @@ pub(super) enum Verb {
     /// Show or set the highest access mode that a mapping of the volume may have.
     #[command(after_help = "Example:\n  pflex volume access-limit golden-image ro")]
     AccessLimit {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         volume: String,
         limit: Option<Rights>,
     },
@@ -181,9 +181,9 @@ pub(super) enum Verb {
     /// queued IO.
     #[command(after_help = "Example:\n  pflex volume limits db sdc1 --iops 500 --bandwidth 50MiB")]
     Limits {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         volume: String,
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         sdc: String,
         /// Maximum IOPS; 0 for no limit.
         #[arg(long, required_unless_present = "bandwidth")]
@@ -195,9 +195,9 @@ pub(super) enum Verb {
     /// Unmap a volume from a client. Returns once no server accepts that client's IO on it.
     #[command(after_help = "Example:\n  pflex volume unmap db sdc1 --wait")]
     Unmap {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         volume: String,
-        #[arg(add = Of::Clients.candidates())]
+        #[arg(add = NameKind::Clients.candidates())]
         sdc: String,
         /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: at most a
         /// little over a minute.
@@ -210,7 +210,7 @@ pub(super) enum Verb {
     /// Delete a volume and its data.
     #[command(after_help = "Example:\n  pflex volume delete db --yes")]
     Delete {
-        #[arg(add = Of::Volumes.candidates())]
+        #[arg(add = NameKind::Volumes.candidates())]
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -231,8 +231,8 @@ pub(super) enum Verb {
     Chunks(chunks::Args),
 }
 
-pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    let session = tool.session()?;
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
     match verb {
         Verb::Create { name, size, pool, token_mode, key_file, if_not_exists } => {
             let what = format!("create volume {name}");
@@ -254,37 +254,38 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let volume = change!(session, &what, AdminClient.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
-            promise::check(&session, &volume).await;
-            print(tool, &session, &volume).await
+            promise::warn_if_overcommitted(&session, &volume).await;
+            print(env, &session, &volume).await
         }
         Verb::Clone { source, name } => {
-            let (session, what) = (snapshot::patient(tool, &session), format!("clone {source} as volume {name}"));
+            let (session, what) =
+                (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
             let request = CloneVolumeRequest { request: None, source, name };
             let volume = change!(session, &what, SnapshotsClient.clone_volume(request))?;
-            promise::check(&session, &volume).await;
-            print(tool, &session, &volume).await
+            promise::warn_if_overcommitted(&session, &volume).await;
+            print(env, &session, &volume).await
         }
-        Verb::Move(args) => relocate::move_volume(tool, &session, args).await,
-        Verb::Flatten(args) => relocate::flatten(tool, &session, args).await,
+        Verb::Move(args) => relocate::move_volume(env, &session, args).await,
+        Verb::Flatten(args) => relocate::flatten(env, &session, args).await,
         Verb::List { view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let names = Lookup::load(&session, fresh).await?;
-                let mut reply = ask!(session, "list volumes", fresh, AdminClient.list_volumes(all(fresh)))?;
+                let mut reply = ask!(session, "list volumes", fresh, AdminClient.list_volumes(list_all(fresh)))?;
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
-                let records = reply.volumes.iter().map(|volume| space::allocation(names.record(volume), volume));
+                let records = reply.volumes.iter().map(|volume| space::with_allocation(names.record(volume), volume));
                 Ok(Document::List("volumes", records.collect()))
             })
             .await
         }
         Verb::Show { name, view } => {
-            view.show(tool, async || {
+            view.show(env, async || {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
-                Ok(Document::One(space::added(record, &session, fresh, &volume).await?))
+                Ok(Document::One(space::with_usage(record, &session, fresh, &volume).await?))
             })
             .await
         }
@@ -292,10 +293,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let what = format!("rename volume {name} to {new_name}");
             let request = RenameRequest { request: None, name, new_name };
             let volume = change!(session, &what, AdminClient.rename_volume(request))?;
-            print(tool, &session, &volume).await
+            print(env, &session, &volume).await
         }
         Verb::Resize { name, size, discard_data, confirm: args } => {
-            resize(tool, &session, name, size, discard_data, args).await
+            resize(env, &session, name, size, discard_data, args).await
         }
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             let started = Instant::now();
@@ -309,30 +310,30 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 ..Default::default()
             };
             let reply = access::map(&session, &what, request, access).await?;
-            unmap::revoked(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
+            unmap::wait_for_revocation(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
             let volume = reply.volume.unwrap_or_default();
             if wait {
                 serve::wait(&session, &what, &volume, &sdc).await?;
             }
             promise::warn_shared(&volume);
-            print(tool, &session, &volume).await
+            print(env, &session, &volume).await
         }
-        Verb::AccessLimit { volume, limit } => access::limit(tool, &session, volume, limit).await,
+        Verb::AccessLimit { volume, limit } => access::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
             let what = format!("limit volume {volume} at {sdc}");
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
             let volume = change!(session, &what, AdminClient.limit_mapping(request))?;
-            print(tool, &session, &volume).await
+            print(env, &session, &volume).await
         }
-        Verb::Unmap { volume, sdc, wait, yes } => unmap::run(tool, &session, volume, sdc, (wait, yes)).await,
+        Verb::Unmap { volume, sdc, wait, yes } => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
         Verb::Delete { name, confirm: args } => {
             let volume = find(&session, Freshness::Linearizable, "delete", &name).await?;
             let action = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
             let (what, request) =
                 (format!("delete volume {name}"), DeleteRequest { request: None, name: name.clone() });
             let delete = async |session: &Session| change!(session, &what, AdminClient.delete_volume(request));
-            if confirmed(&session, args, &action, &name, delete).await?.is_some() {
+            if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("volume {name} is deleted");
                 if snapshot::list(&session, Freshness::Linearizable, &name, None)
                     .await
@@ -345,16 +346,16 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Export(args) => export::run(args, &session).await,
         Verb::Import(args) => {
-            print(tool, &session, &import::run(args, &snapshot::patient(tool, &session)).await?).await
+            print(env, &session, &import::run(args, &snapshot::with_barrier_timeout(env, &session)).await?).await
         }
-        Verb::RotateKey(args) => rotate_key::run(args, tool, &session).await,
-        Verb::Chunks(args) => chunks::run(args, tool, &session).await,
+        Verb::RotateKey(args) => rotate_key::run(args, env, &session).await,
+        Verb::Chunks(args) => chunks::run(args, env, &session).await,
     }
 }
 
 /// Grows or shrinks a volume. Shrinking needs confirmation, like a deletion.
 async fn resize(
-    tool: &Tool,
+    env: &CommandEnv,
     session: &Session,
     name: String,
     size: NewSize,
@@ -372,18 +373,18 @@ async fn resize(
         };
         let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
         let shrink = async |session: &Session| change!(session, &what, SnapshotsClient.shrink(request));
-        confirmed(&snapshot::patient(tool, session), args, &action, &name, shrink).await?
+        run_confirmed(&snapshot::with_barrier_timeout(env, session), args, &action, &name, shrink).await?
     } else {
         let action = format!("resize volume {name} from {old} to {new}");
         let request = ResizeVolumeRequest { request: None, name: name.clone(), size_bytes: size };
         let grow = async |session: &Session| change!(session, &what, AdminClient.resize_volume(request));
-        confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
+        run_confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
     };
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
-        promise::check(session, &volume).await;
+        promise::warn_if_overcommitted(session, &volume).await;
     }
-    print(tool, session, &volume).await
+    print(env, session, &volume).await
 }
 
 /// Generates a new volume key, wrapped so that only clients with the key file can unwrap it.
@@ -420,12 +421,12 @@ fn check_size(what: &str, volume: &Volume, asked: u64) -> Result<(), Failure> {
 
 async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> Result<Volume, Failure> {
     let what = format!("{action} volume {name}");
-    let reply = ask!(session, &what, fresh, AdminClient.list_volumes(one(fresh, name)))?;
-    only(reply.volumes, "volume", name)
+    let reply = ask!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
+    expect_one(reply.volumes, "volume", name)
 }
 
 /// Prints the volume after a change. The change has succeeded, so a failed name lookup is not an error.
-async fn print(tool: &Tool, session: &Session, volume: &Volume) -> Result<(), Failure> {
+async fn print(env: &CommandEnv, session: &Session, volume: &Volume) -> Result<(), Failure> {
     let names = Lookup::load(session, Freshness::Linearizable).await.unwrap_or_default();
-    tool.print(&Document::One(names.record(volume)))
+    env.print(&Document::One(names.record(volume)))
 }

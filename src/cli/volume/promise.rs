@@ -6,7 +6,7 @@ use pflex_proto::pb::{ListRequest, PoolRow, Volume, admin_client::AdminClient};
 use crate::client::{Freshness, Session, ask};
 
 /// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
-pub(super) async fn check(session: &Session, volume: &Volume) {
+pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
     let request = ListRequest { stale: true, name: String::new() };
     let Ok(reply) = ask!(session, "list pools", Freshness::Stale, AdminClient.list_pools(request)) else { return };
     let is_its = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);

@@ -34,13 +34,13 @@ impl Lookup {
             TokenMode::Lease | TokenMode::Unspecified => "lease",
             TokenMode::PerIo => "per-io",
         };
-        let mapped_to: Vec<String> = volume.mappings.iter().map(|mapping| self.sdcs.of(mapping.sdc_id)).collect();
+        let mapped_to: Vec<String> = volume.mappings.iter().map(|mapping| self.sdcs.name_of(mapping.sdc_id)).collect();
         let created = Some(volume.created_at_ms).filter(|ms| *ms > 0).map_or(Value::Null, Value::Time);
         Record::new(&volume.name)
             .column("name", "NAME", &volume.name)
             .wide("id", "ID", volume.id)
             .column("size_bytes", "SIZE", Value::Bytes(volume.size_bytes))
-            .column("pool", "POOL", self.pools.of(volume.pool_id))
+            .column("pool", "POOL", self.pools.name_of(volume.pool_id))
             .column("mapped_to", "MAPPED TO", mapped_to)
             .hidden("mappings", Value::List(volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect()))
             .wide("token_mode", "TOKEN MODE", mode)
@@ -60,7 +60,7 @@ impl Lookup {
         // No limit is printed as null, because 0 could be read as "nothing allowed".
         let limit = |value: u64| Some(value).filter(|value| *value > 0);
         Value::Object(vec![
-            ("sdc", self.sdcs.of(mapping.sdc_id).into()),
+            ("sdc", self.sdcs.name_of(mapping.sdc_id).into()),
             ("access", access.into()),
             ("iops_limit", limit(mapping.iops_limit).into()),
             ("bandwidth_limit_bytes", limit(mapping.bandwidth_limit).map_or(Value::Null, Value::Bytes)),

@@ -8,7 +8,7 @@ use pflex_proto::pb::{
     relocation_client::RelocationClient,
 };
 
-use super::{Of, Tool};
+use super::{CommandEnv, NameKind};
 use crate::{
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure},
@@ -16,16 +16,16 @@ use crate::{
     units::format_size,
 };
 
-const PAUSE: Duration = Duration::from_millis(100);
-const TELL_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args, Debug)]
 #[command(group = clap::ArgGroup::new("action").required(true))]
 pub(in crate::cli) struct MoveArgs {
-    #[arg(add = Of::Volumes.candidates())]
+    #[arg(add = NameKind::Volumes.candidates())]
     name: String,
     /// The destination pool.
-    #[arg(long, group = "action", add = Of::Pools.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, group = "action", add = NameKind::Pools.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pool: Option<String>,
     /// Show the progress of the volume's move or flatten.
     #[arg(long, group = "action")]
@@ -40,37 +40,37 @@ pub(in crate::cli) struct MoveArgs {
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct FlattenArgs {
-    #[arg(add = Of::Volumes.candidates())]
+    #[arg(add = NameKind::Volumes.candidates())]
     name: String,
     /// Wait until the flatten ends. Otherwise `pflex volume move NAME --status` shows its progress.
     #[arg(long)]
     wait: bool,
 }
 
-pub(super) async fn move_volume(tool: &Tool, session: &Session, args: MoveArgs) -> Result<(), Failure> {
+pub(super) async fn move_volume(env: &CommandEnv, session: &Session, args: MoveArgs) -> Result<(), Failure> {
     let MoveArgs { name, pool, cancel, wait, .. } = args;
     if let Some(pool) = pool {
         let request = MoveVolumeRequest { request: None, volume: name.clone(), pool };
-        return begin(tool, session, &format!("move volume {name}"), request, wait).await;
+        return start_move(env, session, &format!("move volume {name}"), request, wait).await;
     }
     if cancel {
         let request = CancelMoveRequest { request: None, volume: name.clone() };
         change!(session, &format!("cancel the move of volume {name}"), RelocationClient.cancel_move(request))?;
     }
-    print(tool, look(session, &format!("show the move of volume {name}"), &name).await?)
+    print(env, fetch_move(session, &format!("show the move of volume {name}"), &name).await?)
 }
 
 pub(super) async fn flatten(
-    tool: &Tool,
+    env: &CommandEnv,
     session: &Session,
     FlattenArgs { name, wait }: FlattenArgs,
 ) -> Result<(), Failure> {
     let request = MoveVolumeRequest { request: None, volume: name.clone(), pool: String::new() };
-    begin(tool, session, &format!("flatten volume {name}"), request, wait).await
+    start_move(env, session, &format!("flatten volume {name}"), request, wait).await
 }
 
-async fn begin(
-    tool: &Tool,
+async fn start_move(
+    env: &CommandEnv,
     session: &Session,
     what: &str,
     request: MoveVolumeRequest,
@@ -78,29 +78,29 @@ async fn begin(
 ) -> Result<(), Failure> {
     let (name, started) = (request.volume.clone(), Instant::now());
     let to_tree = change!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
-    let mut told = started;
+    let mut last_report = started;
     loop {
-        let shown = look(session, what, &name).await?;
+        let shown = fetch_move(session, what, &name).await?;
         if !wait || shown.volume.as_ref().is_some_and(|volume| volume.vtree_id == to_tree) {
-            return print(tool, shown);
+            return print(env, shown);
         }
         let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
             let why = format!("{what}: it was cancelled, and the volume is still in pool {}", shown.pool);
             return Err(Failure::new(Exit::Conflict, why).remedy("`pflex event list` has the reason"));
         };
-        if tool.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
+        if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
             return Err(Failure::new(Exit::TimedOut, format!("{what}: still running, {}", progress(&moving)))
                 .remedy(format!("follow it with `pflex volume move {name} --status`, or stop it with --cancel")));
         }
-        if told.elapsed() >= TELL_EVERY {
-            told = Instant::now();
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
             eprintln!("{}", progress(&moving));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
+async fn fetch_move(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
     ask!(
         session,
         what,
@@ -114,7 +114,7 @@ fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus
     format!("{} copied, round {round}{waits}", format_size(*copied_bytes))
 }
 
-fn print(tool: &Tool, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Result<(), Failure> {
+fn print(env: &CommandEnv, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Result<(), Failure> {
     let name = volume.unwrap_or_default().name;
     let moving = moving.as_ref();
     let record = Record::new(&name)
@@ -124,5 +124,5 @@ fn print(tool: &Tool, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> 
         .column("round", "ROUND", moving.map(|moving| moving.round))
         .column("copied_bytes", "COPIED", moving.map(|moving| Value::Bytes(moving.copied_bytes)))
         .column("trouble", "PROBLEM", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()));
-    tool.print(&Document::One(record))
+    env.print(&Document::One(record))
 }

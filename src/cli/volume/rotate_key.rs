@@ -16,9 +16,9 @@ use pflex_proto::pb::{
     volume_keys_client::VolumeKeysClient,
 };
 
-use super::{Of, Tool, find, key_failure};
+use super::{CommandEnv, NameKind, find, key_failure};
 use crate::{
-    cli::names::all,
+    cli::names::list_all,
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure},
     output::{Document, Record},
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[command(group = clap::ArgGroup::new("which").required(true))]
 pub(in crate::cli) struct Args {
     /// The volumes to rotate, each with all snapshots and clones that share its key.
-    #[arg(group = "which", add = Of::Volumes.candidates())]
+    #[arg(group = "which", add = NameKind::Volumes.candidates())]
     volumes: Vec<String>,
     /// Rotate every volume, snapshot and clone that one of the given keys opens.
     #[arg(long, group = "which")]
@@ -66,7 +66,7 @@ struct Keys<'a> {
     new: &'a ClientKey,
 }
 
-pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<(), Failure> {
+pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let mut ring = KeyRing::load(&args.key_file).map_err(key_failure)?;
     for file in &args.old_key_file {
         ring.append(KeyRing::load(file).map_err(key_failure)?);
@@ -87,11 +87,11 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
     for batch in rewrapped.chunks(MAX_REWRAPPED_KEYS) {
         let request = RewrapKeysRequest { request: None, keys: batch.to_vec() };
         let unfinished =
-            |failure: Failure| failure.also(Some("keep the old key until this command succeeds".to_owned()));
+            |failure: Failure| failure.add_remedy(Some("keep the old key until this command succeeds".to_owned()));
         count += change!(changing, "rotate volume keys", VolumeKeysClient.rewrap(request)).map_err(unfinished)?.volumes;
     }
     let after = if args.dry_run { before.clone() } else { select(session, &args, &keys).await? };
-    tool.print(&Document::List("encrypted volumes", after.iter().map(|volume| keys.record(volume)).collect()))?;
+    env.print(&Document::List("encrypted volumes", after.iter().map(|volume| keys.record(volume)).collect()))?;
     let now_ms = pflex_common::clock::wall_ms();
     let stays_old = |volume: &&Volume| !args.dry_run || volume.protected_until_ms > now_ms;
     let left: Vec<_> = after.iter().filter(|volume| keys.wrapping(volume) == Wrapping::Old).filter(stays_old).collect();
@@ -103,7 +103,7 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
     }
     let unknown: Vec<_> = after.iter().filter(|volume| keys.wrapping(volume) == Wrapping::Unknown).collect();
     if !unknown.is_empty() {
-        eprintln!("warning: none of the given keys opens {}; keep the key that does", named(&unknown));
+        eprintln!("warning: none of the given keys opens {}; keep the key that does", summarize_names(&unknown));
     }
     if left.is_empty() {
         return Ok(());
@@ -112,7 +112,7 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
         true => "a protected snapshot cannot be changed",
         false => "it was created or changed during the rotation",
     };
-    Err(Failure::new(Exit::Conflict, format!("the old key still wraps {}: {cause}", named(&left)))
+    Err(Failure::new(Exit::Conflict, format!("the old key still wraps {}: {cause}", summarize_names(&left)))
         .remedy("keep the old key, and run this command again once no snapshot is protected"))
 }
 
@@ -156,7 +156,7 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
         trees.contains(&volume.vtree_id)
             || keys.ring.unwrap(&volume.wrapped_key).is_ok_and(|key| volume_keys.contains(&key))
     };
-    let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(all(FRESH)))?.volumes;
+    let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
     volumes.retain(|volume| !volume.wrapped_key.is_empty() && (args.all || is_related(volume)));
     if !volumes.is_empty() && volumes.iter().all(|volume| keys.wrapping(volume) == Wrapping::Unknown) {
         return Err(wrong_key("any encrypted volume"));
@@ -181,7 +181,7 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let rows = ask!(session, what, FRESH, AdminClient.list_sdcs(all(FRESH)))?.sdcs;
+    let rows = ask!(session, what, FRESH, AdminClient.list_sdcs(list_all(FRESH)))?.sdcs;
     let clients = rows.into_iter().filter_map(|row| row.sdc).filter(|sdc| lacking.contains(&sdc.id));
     let names = clients.map(|sdc| sdc.name).collect::<Vec<_>>().join(", ");
     Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by client {names}"))
@@ -191,7 +191,7 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
 }
 
 /// The first name, and how many others there are.
-fn named(volumes: &[&Volume]) -> String {
+fn summarize_names(volumes: &[&Volume]) -> String {
     match volumes {
         [] => String::new(),
         [one] => one.name.clone(),

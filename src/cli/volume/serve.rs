@@ -12,23 +12,23 @@ use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
 
 use crate::{
     cli::{
-        names::{one, only},
+        names::{expect_one, list_named},
         transfer::nbd,
     },
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
-    probe::{self, Answer},
+    probe::{self, ProbeResult},
     units::format_duration,
 };
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for one probe of the management port.
-const ANSWER: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + session.timeout();
     loop {
-        let missing = match look(session, what, volume, sdc).await? {
+        let missing = match not_served_reason(session, what, volume, sdc).await? {
             None => return Ok(()),
             Some(missing) => missing,
         };
@@ -37,15 +37,20 @@ pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &s
             return Err(Failure::new(Exit::TimedOut, format!("{what}: it is mapped, but after {waited} {missing}"))
                 .remedy("check that the client is running, or give a longer --timeout"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Why the client does not serve the volume yet; `None` once it does. Looks up its address each time, because it may
 /// register meanwhile.
-async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<Option<String>, Failure> {
+async fn not_served_reason(
+    session: &Session,
+    what: &str,
+    volume: &Volume,
+    sdc: &str,
+) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
-    let row = only(ask!(session, what, fresh, AdminClient.list_sdcs(one(fresh, sdc)))?.sdcs, "sdc", sdc)?;
+    let row = expect_one(ask!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
     let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
     if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered")));
@@ -56,13 +61,13 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
     if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
-        return Ok(match probe::client(endpoint, ANSWER, session.tls()).await {
-            Answer::Serves(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
+        return Ok(match probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await {
+            ProbeResult::Serving(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
                 Some(served) if served.key_error.is_empty() => None,
                 Some(served) => return Err(locked(&served.key_error)),
                 None => Some(format!("{sdc} does not serve it")),
             },
-            Answer::Nobody | Answer::Silent | Answer::Unreachable => {
+            ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => {
                 Some(format!("{sdc} does not answer at {management}"))
             }
         });

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Adds the allocation columns. Only volumes from a list reply carry these figures.
-pub(in crate::cli) fn allocation(record: Record, volume: &Volume) -> Record {
+pub(in crate::cli) fn with_allocation(record: Record, volume: &Volume) -> Record {
     let (allocated, freed) = (volume.allocated_bytes.map(Value::Bytes), volume.reclaimable_bytes.map(Value::Bytes));
     if volume.snapshot_of == 0 {
         record.column("allocated_bytes", "ALLOCATED", allocated).detail("reclaimable_bytes", "DELETING FREES", freed)
@@ -20,7 +20,7 @@ pub(in crate::cli) fn allocation(record: Record, volume: &Volume) -> Record {
 
 /// Adds detailed usage, which only the leader knows. Accounting takes minutes in a large pool, so partial figures are
 /// shown too.
-pub(in crate::cli) async fn added(
+pub(in crate::cli) async fn with_usage(
     record: Record,
     session: &Session,
     fresh: Freshness,
@@ -30,11 +30,11 @@ pub(in crate::cli) async fn added(
     let usage = match fresh {
         Freshness::Stale => None,
         Freshness::Linearizable => match ask!(session, &what, fresh, SnapshotsClient.usage(request)) {
-            Err(failure) if failure.is_of_an_unknown_method() => None,
+            Err(failure) if failure.is_unimplemented() => None,
             usage => Some(usage?),
         },
     };
-    Ok(allocation(record, volume)
+    Ok(with_allocation(record, volume)
         .detail("written_bytes", "WRITTEN", usage.map(|usage| Value::Bytes(usage.written_bytes)))
         .detail("snapshot_bytes", "HELD BY SNAPSHOTS", usage.map(|usage| Value::Bytes(usage.snapshot_bytes)))
         .detail("tree_bytes", "WHOLE TREE", usage.map(|usage| Value::Bytes(usage.tree_bytes)))

@@ -12,43 +12,43 @@ use std::{
 use pflex_common::guards;
 use pflex_proto::pb::{MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
 
-use super::{Tool, print};
+use super::{CommandEnv, print};
 use crate::{
     cli::sdc_stats::connections,
     client::{Session, change},
-    confirm::ask_whether,
+    confirm::ask_yes_no,
     error::{Exit, Failure},
     units::format_duration,
 };
 
 pub(super) async fn run(
-    tool: &Tool,
+    env: &CommandEnv,
     session: &Session,
     volume: String,
     sdc: String,
     (wait, yes): (bool, bool),
 ) -> Result<(), Failure> {
-    if !yes && !let_go(session, &volume, &sdc).await? {
+    if !yes && !confirm_if_open(session, &volume, &sdc).await? {
         return Err(Failure::new(Exit::Failed, format!("volume {volume} stays mapped to {sdc}")));
     }
     let started = Instant::now();
     let what = format!("unmap volume {volume} from {sdc}");
     let request = UnmapVolumeRequest { request: None, volume, sdc };
     let reply = change!(session, &what, AdminClient.unmap_volume(request))?;
-    revoked(session, &what, ("unmapped", "IO"), started, &reply, wait).await?;
+    wait_for_revocation(session, &what, ("unmapped", "IO"), started, &reply, wait).await?;
     match &reply.volume {
-        Some(volume) => print(tool, session, volume).await,
+        Some(volume) => print(env, session, volume).await,
         None => Ok(()),
     }
 }
 
 /// Whether to unmap although applications have the volume open, which fails their IO. Asks at a terminal; for
 /// compatibility, a script only gets a warning.
-async fn let_go(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
+async fn confirm_if_open(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
     let connections = connections(session, volume, sdc).await.unwrap_or(0);
     let Some(what) = guards::open_connections(volume, sdc, connections) else { return Ok(true) };
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        return ask_whether(&format!("{what}. Unmap it?"));
+        return ask_yes_no(&format!("{what}. Unmap it?"));
     }
     eprintln!("warning: {what}");
     Ok(true)
@@ -56,7 +56,7 @@ async fn let_go(session: &Session, volume: &str, sdc: &str) -> Result<bool, Fail
 
 /// Waits until no server accepts the revoked access, or fails if that would exceed the timeout. In messages, `done` is
 /// the new state and `still` is the IO that may still be accepted.
-pub(in crate::cli) async fn revoked(
+pub(in crate::cli) async fn wait_for_revocation(
     session: &Session,
     what: &str,
     (done, still): (&str, &str),

@@ -15,8 +15,8 @@ use toml::Table;
 
 use super::{Role, Settings, keys};
 pub(crate) use problem::Problem;
-pub(super) use problem::typed;
-pub(super) use source::Source;
+pub(super) use problem::deserialize_table;
+pub(super) use source::KeyLines;
 pub(crate) use warnings::unreachable_name;
 
 /// Returns all problems in `text`, the content of `path`, and the role, which is guessed if none is given.
@@ -25,11 +25,11 @@ pub(crate) fn check(path: &Path, text: &str, role: Option<Role>) -> (Option<Role
         Ok(table) => table,
         Err(error) => return (role, vec![Problem::syntax(text, &error)]),
     };
-    let Some(role) = role.or_else(|| guess(path, &table)) else {
+    let Some(role) = role.or_else(|| guess_role(path, &table)) else {
         let what = "cannot tell which daemon this file is for; give --role mdm, sds, sdc or mgmt";
-        return (None, vec![Problem::at(&Source::default(), "", what)]);
+        return (None, vec![Problem::at(&KeyLines::default(), "", what)]);
     };
-    let settings = match Settings::of(role.word(), path, text).and_then(Settings::take_common_keys) {
+    let settings = match Settings::from_text(role.as_str(), path, text).and_then(Settings::take_common_keys) {
         Ok(settings) => settings,
         Err(problem) => return (Some(role), vec![problem]),
     };
@@ -39,7 +39,7 @@ pub(crate) fn check(path: &Path, text: &str, role: Option<Role>) -> (Option<Role
         Role::Sdc => errors(&settings, pflex_sdc::daemon::ConfigFile::validate),
         Role::Mgmt => errors(&settings, pflex_mgmt::ConfigFile::validate),
     };
-    problems.extend(warnings::of(&settings));
+    problems.extend(warnings::collect(&settings));
     problems.sort_by_key(|problem| problem.line);
     (Some(role), problems)
 }
@@ -48,22 +48,22 @@ fn errors<T: DeserializeOwned, C, E: fmt::Display>(
     settings: &Settings,
     validate: impl FnOnce(T) -> Result<C, E>,
 ) -> Vec<Problem> {
-    match typed(&settings.table, &settings.source).map(validate) {
+    match deserialize_table(&settings.table, &settings.source).map(validate) {
         Ok(Ok(_)) => Vec::new(),
-        Ok(Err(error)) => vec![Problem::refusal(&settings.source, error)],
+        Ok(Err(error)) => vec![Problem::from_validation(&settings.source, error)],
         Err(problems) => problems,
     }
 }
 
 /// Guesses the role from the file name's prefix, or else from which role recognises the most keys.
-fn guess(path: &Path, table: &Table) -> Option<Role> {
+fn guess_role(path: &Path, table: &Table) -> Option<Role> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let known = |role| {
         let keys = match role {
-            Role::Mdm => keys::of::<MdmConfigFile>(),
-            Role::Sds => keys::of::<pflex_sds::daemon::ConfigFile>(),
-            Role::Sdc => keys::of::<pflex_sdc::daemon::ConfigFile>(),
-            Role::Mgmt => keys::of::<pflex_mgmt::ConfigFile>(),
+            Role::Mdm => keys::field_names::<MdmConfigFile>(),
+            Role::Sds => keys::field_names::<pflex_sds::daemon::ConfigFile>(),
+            Role::Sdc => keys::field_names::<pflex_sdc::daemon::ConfigFile>(),
+            Role::Mgmt => keys::field_names::<pflex_mgmt::ConfigFile>(),
         };
         keys.iter().filter(|key| table.contains_key(**key)).count()
     };
@@ -71,7 +71,7 @@ fn guess(path: &Path, table: &Table) -> Option<Role> {
     roles.sort_by_key(|role| known(*role));
     let [.., second, best] = roles;
     let by_keys = (known(best) > known(second)).then_some(best);
-    roles.into_iter().find(|role| name.starts_with(role.word())).or(by_keys)
+    roles.into_iter().find(|role| name.starts_with(role.as_str())).or(by_keys)
 }
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests {
 
     const HEAD: &str = "name = \"a\"\nmdm = [\"node1:8001\", \"[fd00::1]:8001\"]\ndata_dir = \"/x\"\n";
 
-    fn said(role: Role, rest: &str) -> Vec<String> {
+    fn problem_lines(role: Role, rest: &str) -> Vec<String> {
         let (_, problems) = check(Path::new("f.toml"), &format!("{HEAD}{rest}"), Some(role));
         problems.iter().map(|problem| format!("{} {problem}", problem.line.unwrap_or_default())).collect()
     }
@@ -104,21 +104,22 @@ mod tests {
             (Role::Sds, "[[device]]\npath = \"/a\"\nsize_bytes = 16", "6 `device[0].size_bytes`", "at least"),
             (Role::Sds, "[[device]]\npath = \"/a\"\ncontrol = \"a:1\"", "6 `device[0].control`", "above the first"),
         ] {
-            let said = said(role, rest);
+            let said = problem_lines(role, rest);
             assert!(said.len() == 1 && said[0].starts_with(place) && said[0].contains(advice), "{rest}: {said:?}");
         }
     }
 
     #[test]
     fn several_mistakes_are_reported_at_once() {
-        let said = said(Role::Sdc, "nbdd = 1\nfull_wait_s = -1\nnbd_own_user_only = \"yes\"");
+        let said = problem_lines(Role::Sdc, "nbdd = 1\nfull_wait_s = -1\nnbd_own_user_only = \"yes\"");
         assert_eq!(said.iter().map(|line| &line[..1]).collect::<Vec<_>>(), ["4", "5", "6"]);
     }
 
     #[test]
     fn sizes_may_have_units() {
         let text = format!("{HEAD}[[device]]\npath = \"/a\"\nsize_bytes = \"2 GiB\"");
-        let file: pflex_sds::daemon::ConfigFile = Settings::of("sds", Path::new("f"), &text).unwrap().parse().unwrap();
+        let file: pflex_sds::daemon::ConfigFile =
+            Settings::from_text("sds", Path::new("f"), &text).unwrap().parse().unwrap();
         assert_eq!(file.device[0].size_bytes, 2 << 30);
     }
 

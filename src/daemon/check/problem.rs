@@ -8,31 +8,31 @@ use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use toml::{Table, Value};
 
-use super::Source;
-use crate::{daemon::settings::OF_ALL, error::one_line};
+use super::KeyLines;
+use crate::{daemon::settings::COMMON_KEYS, error::one_line};
 
 /// Maximum problems reported; a file with more is probably the wrong file.
-const MOST_PROBLEMS: usize = 20;
+const MAX_PROBLEMS: usize = 20;
 /// The Jaro-Winkler similarity from which an unknown key counts as a typing error.
-const SIMILAR: f64 = 0.8;
+const TYPO_SIMILARITY: f64 = 0.8;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Problem {
     pub(crate) line: Option<usize>,
     /// Like `device[1].path`; empty if it concerns the whole file.
     pub(crate) key: String,
-    pub(crate) what: String,
+    pub(crate) message: String,
     /// Not fatal: the daemon can run anyway, or the file may be meant for another host.
     pub(crate) is_warning: bool,
 }
 
 impl Problem {
-    pub(super) fn at(source: &Source, key: &str, what: impl Into<String>) -> Self {
-        Self { line: source.line(key), key: key.to_owned(), what: what.into(), is_warning: false }
+    pub(super) fn at(source: &KeyLines, key: &str, what: impl Into<String>) -> Self {
+        Self { line: source.line(key), key: key.to_owned(), message: what.into(), is_warning: false }
     }
 
     /// Builds a problem from a component's validation error.
-    pub(in crate::daemon) fn refusal(source: &Source, why: impl fmt::Display) -> Self {
+    pub(in crate::daemon) fn from_validation(source: &KeyLines, why: impl fmt::Display) -> Self {
         let what = why.to_string();
         Self::at(source, source.subject_of(&what).unwrap_or_default(), what)
     }
@@ -51,26 +51,29 @@ impl Problem {
             }
             None => "write key = \"text\", key = 12, key = true or key = [\"a\", \"b\"]; comments begin with #".into(),
         };
-        let what = format!("{}; {advice}", one_line(error.message()));
-        Self { line: Some(line), key: key.unwrap_or_default().to_owned(), what, is_warning: false }
+        let message = format!("{}; {advice}", one_line(error.message()));
+        Self { line: Some(line), key: key.unwrap_or_default().to_owned(), message, is_warning: false }
     }
 }
 
 /// Omits the line number, which callers print next to the file name.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.key.is_empty() && !self.what.starts_with(&format!("`{}`", self.key)) {
+        if !self.key.is_empty() && !self.message.starts_with(&format!("`{}`", self.key)) {
             write!(f, "`{}`: ", self.key)?;
         }
-        f.write_str(&self.what)
+        f.write_str(&self.message)
     }
 }
 
 /// Reads the table as a `T`, or returns at least one problem. Serde stops at the first, so each wrong key is taken out and the
 /// rest is read again.
-pub(in crate::daemon) fn typed<T: DeserializeOwned>(table: &Table, source: &Source) -> Result<T, Vec<Problem>> {
+pub(in crate::daemon) fn deserialize_table<T: DeserializeOwned>(
+    table: &Table,
+    source: &KeyLines,
+) -> Result<T, Vec<Problem>> {
     let (mut rest, mut problems) = (Value::Table(table.clone()), Vec::new());
-    while problems.len() < MOST_PROBLEMS {
+    while problems.len() < MAX_PROBLEMS {
         let error = match serde_path_to_error::deserialize(rest.clone()) {
             Ok(value) if problems.is_empty() => return Ok(value),
             Ok(_) => break,
@@ -109,9 +112,9 @@ fn explain(key: &str, message: &str, is_nested: bool) -> String {
     if message.starts_with("unknown field") {
         let mut names = message.split('`').skip(1).step_by(2);
         let written = names.next().unwrap_or_default().to_lowercase();
-        let known: Vec<_> = names.chain(OF_ALL.into_iter().filter(|_| !is_nested)).collect();
+        let known: Vec<_> = names.chain(COMMON_KEYS.into_iter().filter(|_| !is_nested)).collect();
         let similar = known.iter().map(|name| (strsim::jaro_winkler(&written, name), name));
-        return match similar.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(score, _)| *score >= SIMILAR) {
+        return match similar.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(score, _)| *score >= TYPO_SIMILARITY) {
             Some((_, name)) => format!("unknown key; did you mean `{name}`?"),
             None if is_nested => format!(
                 "unknown key; this section takes {}, and the daemon's own keys go above the first section",

@@ -14,11 +14,11 @@ struct Entry {
 
 /// All entries of a file, in the order of their lines.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Source(Vec<Entry>);
+pub(in crate::daemon) struct KeyLines(Vec<Entry>);
 
-impl Source {
+impl KeyLines {
     /// Indexes the keys of `text`; the result is empty if it is not valid TOML.
-    pub(in crate::daemon) fn of(text: &str) -> Self {
+    pub(in crate::daemon) fn parse(text: &str) -> Self {
         let mut source = Self::default();
         if let Ok(table) = DeTable::parse(text) {
             let line_ends: Vec<_> = text.match_indices('\n').map(|(at, _)| at).collect();
@@ -31,7 +31,7 @@ impl Source {
     }
 
     /// Drops the entries of a top-level `key` that was overridden, whose lines are irrelevant.
-    pub(in crate::daemon) fn forget(&mut self, key: &str) {
+    pub(in crate::daemon) fn remove_key(&mut self, key: &str) {
         self.0.retain(|entry| entry.key.split(['.', '[']).next() != Some(key));
     }
 

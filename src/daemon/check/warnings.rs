@@ -15,14 +15,14 @@ const PORTS: [&str; 7] = ["api", "raft", "data", "control", "management", "nbd",
 /// A key, and what is wrong with it.
 type Warning = (String, String);
 
-pub(super) fn of(settings: &Settings) -> Vec<Problem> {
+pub(super) fn collect(settings: &Settings) -> Vec<Problem> {
     let mut found = paths(settings);
     found.extend(ports(settings));
     let cluster = settings.table.get("cluster").and_then(Value::as_str);
     if cluster.and_then(|id| Uuid::try_parse(id).ok()).is_some_and(|id| id.is_nil()) {
         found.push(("cluster".into(), "this is the example's all-zero id; replace it with your cluster's id".into()));
     }
-    if let Some(error) = settings.tls.as_ref().and_then(|given| tls::authority(&given.dir).err()) {
+    if let Some(error) = settings.tls.as_ref().and_then(|given| tls::load_cas(&given.dir).err()) {
         found.push((TLS_CERTIFICATES.into(), error.to_string()));
     }
     let warning = |(key, what): Warning| Problem { is_warning: true, ..Problem::at(&settings.source, &key, what) };

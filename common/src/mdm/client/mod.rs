@@ -10,7 +10,7 @@ use std::{
 
 use pflex_proto::{
     bearer::Bearer,
-    followed::Followed,
+    followed::HistoryPosition,
     ids::{ClientId, ClusterGeneration, ClusterId},
     pb::{HistoryPoint, OpenClientRequest, RequestId, sessions_client::SessionsClient},
     status::{self, Reason},
@@ -26,33 +26,33 @@ use tonic::{
 
 use super::{
     MdmError,
-    connection::{Connection, NameCluster},
+    connection::{CallMetadata, Connection},
     history::History,
     secrets::SecretGuard,
     session::Session,
-    verdict::{Verdict, judge},
+    verdict::{FailureKind, classify},
 };
 use crate::{
-    certificate::Part,
+    certificate::ProcessRole,
     durable,
-    net::{Endpoint, Expected, TlsContext},
-    telemetry::rpc::Calling,
+    net::{Endpoint, ExpectedPeer, TlsContext},
+    telemetry::rpc::InstrumentedChannel,
 };
 
-/// Initial back-off after all members have failed; doubles up to [`LONGEST_PAUSE`]. An election takes 0.5 to 1.5 s.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+/// Initial back-off after all members have failed; doubles up to [`MAX_BACKOFF`]. An election takes 0.5 to 1.5 s.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The overall and per-attempt timeouts of a call.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct CallTimeouts {
     /// For the whole call.
     pub deadline: Duration,
     /// For one attempt: a frozen leader must not use up the whole deadline.
     pub attempt: Duration,
 }
 
-impl Patience {
+impl CallTimeouts {
     /// `deadline` in all, with attempts of 1.5 s.
     pub const fn within(deadline: Duration) -> Self {
         Self { deadline, attempt: Duration::from_millis(1_500) }
@@ -75,7 +75,7 @@ struct Shared {
     tls: TlsContext,
     configured: Vec<Endpoint>,
     /// Where learned members are kept for the next start.
-    memory: Option<PathBuf>,
+    members_file: Option<PathBuf>,
     state: Mutex<State>,
     /// The newest history point that this component has seen.
     history: History,
@@ -95,20 +95,20 @@ struct State {
     channels: HashMap<Endpoint, Channel>,
     leader: Option<Endpoint>,
     token: Option<MetadataValue<Ascii>>,
-    turn: usize,
+    next_index: usize,
     /// A session in which a request will never be answered. Its low-water mark would stand still and the MDM would have
     /// to keep every later outcome, so the next write opens another session.
     abandoned: Option<ClientId>,
 }
 
 /// Guard for a request in flight. If dropped unanswered, after a timeout or cancellation, it abandons the session.
-struct Unanswered<'a> {
+struct RequestGuard<'a> {
     shared: &'a Shared,
     request: RequestId,
     answered: bool,
 }
 
-impl Drop for Unanswered<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         if !self.answered {
             let mut state = self.shared.state.lock().expect("no code panics while it holds this lock");
@@ -119,31 +119,31 @@ impl Drop for Unanswered<'_> {
 
 /// What a call does to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum CallKind {
     Read,
     Write,
 }
 
 /// Maximum number of times that a read's per-attempt timeout is doubled.
-const MOST_DOUBLINGS: u32 = 6;
+const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 /// One attempt at a request, type-erased so that the retry loops are compiled once rather than per request type. The
-/// reply is stored in an [`Answer`].
-type Sending<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send + 'a>>;
-type Attempt<'a> = dyn Fn(Connection) -> Sending<'a> + Sync + 'a;
-type Writing<'a> = dyn Fn(Connection, RequestId) -> Sending<'a> + Sync + 'a;
+/// reply is stored in an [`ReplySlot`].
+type AttemptFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send + 'a>>;
+type Attempt<'a> = dyn Fn(Connection) -> AttemptFuture<'a> + Sync + 'a;
+type WriteAttempt<'a> = dyn Fn(Connection, RequestId) -> AttemptFuture<'a> + Sync + 'a;
 
 /// Holds the reply of a successful attempt.
-struct Answer<T>(Mutex<Option<T>>);
+struct ReplySlot<T>(Mutex<Option<T>>);
 
-impl<T> Default for Answer<T> {
+impl<T> Default for ReplySlot<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
     }
 }
 
-impl<T: Send> Answer<T> {
-    fn of<'a>(&'a self, call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a) -> Sending<'a> {
+impl<T: Send> ReplySlot<T> {
+    fn capture<'a>(&'a self, call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a) -> AttemptFuture<'a> {
         Box::pin(async move {
             let answer = call.await?.into_inner();
             *self.0.lock().expect("no code panics while it holds this lock") = Some(answer);
@@ -161,14 +161,19 @@ impl<T: Send> Answer<T> {
 impl MdmClient {
     /// Creates a client. `name` identifies the caller in the audit log; `members` is the configured list.
     pub fn new(name: impl Into<String>, members: Vec<Endpoint>, tls: &TlsContext) -> Self {
-        Self::made(name.into(), members, None, tls.clone())
+        Self::build(name.into(), members, None, tls.clone())
     }
 
     /// Like [`new`](Self::new), but persists learned members in `members_file`, so that a restart finds the cluster
     /// even if all configured members were replaced. An unreadable file is ignored. The sibling file `followed` stores
     /// the newest history point, to detect rolled-back MDMs (S18).
-    pub fn with_memory(name: impl Into<String>, members: Vec<Endpoint>, memory: PathBuf, tls: &TlsContext) -> Self {
-        Self::made(name.into(), members, Some(memory), tls.clone())
+    pub fn with_members_file(
+        name: impl Into<String>,
+        members: Vec<Endpoint>,
+        members_file: PathBuf,
+        tls: &TlsContext,
+    ) -> Self {
+        Self::build(name.into(), members, Some(members_file), tls.clone())
     }
 
     /// Returns the TLS context of this client's connections.
@@ -176,15 +181,16 @@ impl MdmClient {
         &self.shared.tls
     }
 
-    fn made(name: String, configured: Vec<Endpoint>, memory: Option<PathBuf>, tls: TlsContext) -> Self {
-        let remembered = memory.as_deref().map(recall).unwrap_or_default();
+    fn build(name: String, configured: Vec<Endpoint>, members_file: Option<PathBuf>, tls: TlsContext) -> Self {
+        let remembered = members_file.as_deref().map(load_members).unwrap_or_default();
         let members = if remembered.is_empty() { configured.clone() } else { union(remembered, &configured) };
         // Start at a random member to spread watchers across the MDMs.
-        let turn = rand::rng().random_range(0..members.len().max(1));
-        let state = Mutex::new(State { members, turn, ..State::default() });
+        let next_index = rand::rng().random_range(0..members.len().max(1));
+        let state = Mutex::new(State { members, next_index, ..State::default() });
         let session = tokio::sync::Mutex::default();
-        let history = History::open(memory.as_deref().map(|memory| memory.with_file_name("followed")));
-        Self { shared: Arc::new(Shared { name: name.into(), tls, configured, memory, state, history, session }) }
+        let history =
+            History::open(members_file.as_deref().map(|members_file| members_file.with_file_name("followed")));
+        Self { shared: Arc::new(Shared { name: name.into(), tls, configured, members_file, state, history, session }) }
     }
 
     /// Records the membership as of log index `as_of`. An older list comes from a lagging or removed member and is
@@ -201,10 +207,10 @@ impl MdmClient {
             }
             state.members.clone_from(&members);
         }
-        let Some(memory) = self.shared.memory.clone() else { return };
+        let Some(members_file) = self.shared.members_file.clone() else { return };
         let written = tokio::task::spawn_blocking(move || {
             let lines: String = members.iter().map(|member| format!("{member}\n")).collect();
-            durable::replace(&memory, lines.as_bytes())
+            durable::replace(&members_file, lines.as_bytes())
         });
         // Not fatal: the file is read only at startup, which also has the configured members.
         if let Ok(Err(error)) = written.await {
@@ -226,18 +232,18 @@ impl MdmClient {
     /// Sets the cluster id sent with later calls.
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.state().cluster = Some(cluster);
-        self.shared.history.belongs_to(cluster);
+        self.shared.history.set_cluster(cluster);
     }
 
     /// Records a history point reported by an MDM of this generation. Later calls carry the point, and MDMs that lack
     /// it refuse them (S18).
-    pub fn follow(&self, generation: ClusterGeneration, point: &HistoryPoint) {
-        self.shared.history.advance(Followed::reached(generation, point));
+    pub fn observe_history(&self, generation: ClusterGeneration, point: &HistoryPoint) {
+        self.shared.history.advance(HistoryPosition::from_message(generation, point));
     }
 
     /// Persists the history point as it advances, until the future is dropped.
-    pub async fn keep_history(&self) {
-        self.shared.history.keep().await;
+    pub async fn persist_history(&self) {
+        self.shared.history.persist().await;
     }
 
     /// Raises the cluster generation sent with later calls; an older one is ignored (S19).
@@ -260,14 +266,14 @@ impl MdmClient {
     ///
     /// # Errors
     /// See [`MdmError`]; never `Unknown`.
-    pub async fn read<T, F, Fut>(&self, patience: Patience, call: F) -> Result<T, MdmError>
+    pub async fn read<T, F, Fut>(&self, timeouts: CallTimeouts, call: F) -> Result<T, MdmError>
     where
         T: Send,
         F: Fn(Connection) -> Fut + Sync,
         Fut: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        let answer = Answer::default();
-        match self.attempts(patience, Kind::Read, &|connection| answer.of(call(connection))).await {
+        let answer = ReplySlot::default();
+        match self.retry_loop(timeouts, CallKind::Read, &|connection| answer.capture(call(connection))).await {
             Ok(()) => Ok(answer.take()),
             Err(MdmError::Unknown { waited, last }) => {
                 Err(MdmError::NoLeader { members: self.member_list(), waited, last: Some(last) })
@@ -280,24 +286,24 @@ impl MdmClient {
     ///
     /// # Errors
     /// See [`MdmError`].
-    pub async fn write<T, F, Fut>(&self, patience: Patience, call: F) -> Result<T, MdmError>
+    pub async fn write<T, F, Fut>(&self, timeouts: CallTimeouts, call: F) -> Result<T, MdmError>
     where
         T: Send,
         F: Fn(Connection, RequestId) -> Fut + Sync,
         Fut: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        let answer = Answer::default();
-        self.write_once(patience, &|connection, request| answer.of(call(connection, request))).await?;
+        let answer = ReplySlot::default();
+        self.write_once(timeouts, &|connection, request| answer.capture(call(connection, request))).await?;
         Ok(answer.take())
     }
 
-    async fn write_once(&self, patience: Patience, call: &Writing<'_>) -> Result<(), MdmError> {
+    async fn write_once(&self, timeouts: CallTimeouts, call: &WriteAttempt<'_>) -> Result<(), MdmError> {
         let started = Instant::now();
         loop {
-            let left = Patience { deadline: patience.deadline.saturating_sub(started.elapsed()), ..patience };
-            let request = self.begin(left).await?;
-            let mut unanswered = Unanswered { shared: &self.shared, request, answered: false };
-            let outcome = self.attempts(left, Kind::Write, &|connection| call(connection, request)).await;
+            let left = CallTimeouts { deadline: timeouts.deadline.saturating_sub(started.elapsed()), ..timeouts };
+            let request = self.begin_request(left).await?;
+            let mut unanswered = RequestGuard { shared: &self.shared, request, answered: false };
+            let outcome = self.retry_loop(left, CallKind::Write, &|connection| call(connection, request)).await;
             unanswered.answered = !matches!(outcome, Err(MdmError::Unknown { .. }));
             drop(unanswered);
             let mut session = self.shared.session.lock().await;
@@ -308,14 +314,14 @@ impl MdmClient {
                     if ours.is_some() {
                         *session = None;
                     }
-                    if started.elapsed() < patience.deadline {
+                    if started.elapsed() < timeouts.deadline {
                         continue;
                     }
                 }
                 Err(MdmError::Unknown { .. }) => {}
                 Ok(()) | Err(MdmError::Refused(_) | MdmError::NoLeader { .. }) => {
                     if let Some(session) = ours {
-                        session.answered(request);
+                        session.complete(request);
                     }
                 }
             }
@@ -327,21 +333,21 @@ impl MdmClient {
     pub fn any_member(&self) -> (Endpoint, Connection) {
         let mut state = self.state();
         let endpoint = state.next_member();
-        let connection = state.connection(&endpoint, None, self.followed(), self.tls());
+        let connection = state.connection(&endpoint, None, self.history_position(), self.tls());
         (endpoint, connection)
     }
 
     /// Reports an error from an [`any_member`](Self::any_member) connection, so that a rolled-back MDM is logged once.
-    pub(crate) fn refused_by(&self, endpoint: &Endpoint, error: &Status) {
-        self.shared.history.refused(endpoint, error);
+    pub(crate) fn report_refusal(&self, endpoint: &Endpoint, error: &Status) {
+        self.shared.history.log_refusal(endpoint, error);
     }
 
-    fn followed(&self) -> Option<(Followed, Arc<str>)> {
+    fn history_position(&self) -> Option<(HistoryPosition, Arc<str>)> {
         Some((self.shared.history.newest()?, Arc::clone(&self.shared.name)))
     }
 
     /// Returns a connection to the last known leader, else to the next member. Report a wrong guess with
-    /// [`Self::not_here`].
+    /// [`Self::report_not_leader`].
     pub fn leader_guess(&self) -> (Endpoint, Connection) {
         self.leader_guess_within(None)
     }
@@ -352,13 +358,13 @@ impl MdmClient {
             Some(leader) => leader.clone(),
             None => state.next_member(),
         };
-        let connection = state.connection(&endpoint, timeout, self.followed(), self.tls());
+        let connection = state.connection(&endpoint, timeout, self.history_position(), self.tls());
         (endpoint, connection)
     }
 
     /// Records that `endpoint` failed or is not the leader, and follows any leader hint in `error`.
-    pub fn not_here(&self, endpoint: &Endpoint, error: &Status) {
-        self.shared.history.refused(endpoint, error);
+    pub fn report_not_leader(&self, endpoint: &Endpoint, error: &Status) {
+        self.shared.history.log_refusal(endpoint, error);
         let hinted = status::leader_hint(error).and_then(|hint| hint.address?.parse().ok());
         let mut state = self.state();
         match hinted {
@@ -368,7 +374,7 @@ impl MdmClient {
         }
     }
 
-    async fn begin(&self, patience: Patience) -> Result<RequestId, MdmError> {
+    async fn begin_request(&self, timeouts: CallTimeouts) -> Result<RequestId, MdmError> {
         let mut session = self.shared.session.lock().await;
         let abandoned = self.state().abandoned.take();
         if abandoned.is_some() && session.as_ref().map(Session::client) == abandoned {
@@ -378,7 +384,7 @@ impl MdmClient {
             Some(open) => open,
             None => {
                 let opened = self
-                    .read(patience, |connection| {
+                    .read(timeouts, |connection| {
                         let request = OpenClientRequest { name: self.shared.name.to_string() };
                         async move { SessionsClient::new(connection).open_client(request).await }
                     })
@@ -389,25 +395,25 @@ impl MdmClient {
         Ok(open.begin())
     }
 
-    async fn attempts(&self, patience: Patience, kind: Kind, call: &Attempt<'_>) -> Result<(), MdmError> {
+    async fn retry_loop(&self, timeouts: CallTimeouts, kind: CallKind, call: &Attempt<'_>) -> Result<(), MdmError> {
         let started = Instant::now();
-        let mut pause = FIRST_PAUSE;
+        let mut pause = INITIAL_BACKOFF;
         let mut ambiguous = false;
         let mut last = None;
         let mut silent = 0_u32;
         let mut asked = Vec::new();
         let mut leaderless = false;
         for attempt in 1_usize.. {
-            let left = patience.deadline.saturating_sub(started.elapsed());
+            let left = timeouts.deadline.saturating_sub(started.elapsed());
             if left.is_zero() {
                 break;
             }
             // Extend a read's timeout after each expiry: listing half a million volumes could otherwise never finish.
             let longer = match kind {
-                Kind::Read => 1 << silent,
-                Kind::Write => 1,
+                CallKind::Read => 1 << silent,
+                CallKind::Write => 1,
             };
-            let within = (patience.attempt * longer).min(left);
+            let within = (timeouts.attempt * longer).min(left);
             let (endpoint, connection) = self.leader_guess_within(Some(within));
             let answer = match tokio::time::timeout(within, call(connection)).await {
                 Ok(answer) => answer,
@@ -422,25 +428,25 @@ impl MdmClient {
             };
             // The channel and the MDM enforce the same timeout, and report "cancelled" if their timer fires first.
             if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
-                silent = (silent + 1).min(MOST_DOUBLINGS);
+                silent = (silent + 1).min(MAX_TIMEOUT_DOUBLINGS);
             }
-            let verdict = judge(&error, FIRST_PAUSE);
+            let verdict = classify(&error, INITIAL_BACKOFF);
             // Once an earlier attempt may have been executed, "session expired" no longer means "not executed".
             let expired_after_ambiguous = ambiguous && status::reason(&error) == Some(Reason::SessionExpired);
             match verdict {
-                Verdict::Final if !expired_after_ambiguous => return Err(MdmError::Refused(Box::new(error))),
-                Verdict::Final => {
+                FailureKind::Final if !expired_after_ambiguous => return Err(MdmError::Refused(Box::new(error))),
+                FailureKind::Final => {
                     return Err(MdmError::Unknown { waited: started.elapsed(), last: Box::new(error) });
                 }
-                Verdict::NotExecuted => {}
-                Verdict::Ambiguous => ambiguous = true,
-                Verdict::Overloaded(asked) => {
+                FailureKind::NotExecuted => {}
+                FailureKind::Ambiguous => ambiguous = true,
+                FailureKind::Overloaded(asked) => {
                     // Retry the known leader; otherwise move on to another member.
-                    self.overloaded(&endpoint);
+                    self.handle_overload(&endpoint);
                     last = Some(Box::new(error));
                     // Wait at least the requested time, with jitter.
                     let jittered = asked.mul_f64(rand::rng().random_range(1.0..2.0));
-                    tokio::time::sleep(jittered.min(patience.deadline.saturating_sub(started.elapsed()))).await;
+                    tokio::time::sleep(jittered.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
                     continue;
                 }
             }
@@ -448,20 +454,20 @@ impl MdmClient {
             if status::reason(&error) == Some(Reason::NotLeader) {
                 leaderless = !hinted;
             }
-            self.not_here(&endpoint, &error);
+            self.report_not_leader(&endpoint, &error);
             asked = union(asked, &[endpoint]);
             last = Some(Box::new(error));
             // Follow a leader hint immediately; after a full round without one, back off to allow an election.
             if !hinted && attempt.is_multiple_of(self.members().len().max(1)) {
-                self.widen();
+                self.add_configured_members();
                 let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
-                tokio::time::sleep(jittered.min(patience.deadline.saturating_sub(started.elapsed()))).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                tokio::time::sleep(jittered.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
         }
         let waited = started.elapsed();
         // An MDM that knows of no leader outweighs another one's certificate, and a write that may have arrived stays unknown.
-        let may_blame_certificate = !leaderless && (kind == Kind::Read || !ambiguous);
+        let may_blame_certificate = !leaderless && (kind == CallKind::Read || !ambiguous);
         if let Some(problem) = self.tls().certificate_problem(&asked).filter(|_| may_blame_certificate) {
             let mut last = Box::new(Status::unavailable("the TLS handshake failed"));
             last.set_source(Arc::new(problem));
@@ -476,7 +482,7 @@ impl MdmClient {
     }
 
     /// Handles an overload reply: keeps the cached leader only if it is `endpoint`.
-    fn overloaded(&self, endpoint: &Endpoint) {
+    fn handle_overload(&self, endpoint: &Endpoint) {
         let mut state = self.state();
         if state.leader.as_ref() != Some(endpoint) {
             state.leader = None;
@@ -484,7 +490,7 @@ impl MdmClient {
     }
 
     /// Adds the configured members back after a round in which all members failed.
-    fn widen(&self) {
+    fn add_configured_members(&self) {
         let mut state = self.state();
         let known = std::mem::take(&mut state.members);
         state.members = union(known, &self.shared.configured);
@@ -500,8 +506,8 @@ impl MdmClient {
 }
 
 /// Loads the member list persisted by an earlier run.
-fn recall(memory: &Path) -> Vec<Endpoint> {
-    let bytes = durable::read_if_exists(memory).ok().flatten().unwrap_or_default();
+fn load_members(members_file: &Path) -> Vec<Endpoint> {
+    let bytes = durable::read_if_exists(members_file).ok().flatten().unwrap_or_default();
     String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()
 }
 
@@ -517,25 +523,25 @@ fn union(mut members: Vec<Endpoint>, more: &[Endpoint]) -> Vec<Endpoint> {
 impl State {
     /// The member after the last one asked.
     fn next_member(&mut self) -> Endpoint {
-        self.turn = self.turn.wrapping_add(1);
-        self.members[self.turn % self.members.len()].clone()
+        self.next_index = self.next_index.wrapping_add(1);
+        self.members[self.next_index % self.members.len()].clone()
     }
 
     fn connection(
         &mut self,
         endpoint: &Endpoint,
         timeout: Option<Duration>,
-        followed: Option<(Followed, Arc<str>)>,
+        followed: Option<(HistoryPosition, Arc<str>)>,
         tls: &TlsContext,
     ) -> Connection {
         let channel = self
             .channels
             .entry(endpoint.clone())
-            .or_insert_with(|| endpoint.channel_to(Expected::part(Part::Mdm), tls))
+            .or_insert_with(|| endpoint.channel_to(ExpectedPeer::role(ProcessRole::Mdm), tls))
             .clone();
         let token = self.token.clone();
-        let name = NameCluster { cluster: self.cluster, generation: self.generation, timeout, followed, token };
-        InterceptedService::new(Calling::new(SecretGuard::new(channel, endpoint, tls)), name)
+        let name = CallMetadata { cluster: self.cluster, generation: self.generation, timeout, followed, token };
+        InterceptedService::new(InstrumentedChannel::new(SecretGuard::new(channel, endpoint, tls)), name)
     }
 }
 

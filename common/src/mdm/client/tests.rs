@@ -18,9 +18,9 @@ async fn closed_port() -> u16 {
 #[tokio::test]
 async fn with_nobody_listening_a_write_was_certainly_not_executed() {
     let client = client(&[closed_port().await, closed_port().await]);
-    let patience = Patience::within(Duration::from_millis(200));
+    let timeouts = CallTimeouts::within(Duration::from_millis(200));
     let error = client
-        .write(patience, |_, _| async { Ok(Response::new(())) })
+        .write(timeouts, |_, _| async { Ok(Response::new(())) })
         .await
         .expect_err("there is no session to be had");
     assert!(matches!(error, MdmError::NoLeader { .. }), "{error:?}");
@@ -32,7 +32,7 @@ async fn a_hint_is_followed_and_a_final_answer_is_returned() {
     let hint = status::LeaderHint { id: None, address: Some("127.0.0.1:9".into()), term: 1 };
     let asked = std::sync::atomic::AtomicUsize::new(0);
     let error = client
-        .read(Patience::within(Duration::from_secs(5)), |_| {
+        .read(CallTimeouts::within(Duration::from_secs(5)), |_| {
             let first = asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
             let error = if first { status::not_leader(&hint) } else { status::status(Reason::NotFound, "no x") };
             async move { Err::<Response<()>, _>(error) }
@@ -46,11 +46,11 @@ async fn a_hint_is_followed_and_a_final_answer_is_returned() {
 #[tokio::test(start_paused = true)]
 async fn a_session_with_an_unanswered_request_is_not_used_again() {
     let client = client(&[1]);
-    let patience = Patience { deadline: Duration::from_millis(50), attempt: Duration::from_millis(20) };
+    let timeouts = CallTimeouts { deadline: Duration::from_millis(50), attempt: Duration::from_millis(20) };
     *client.shared.session.lock().await = Some(Session::new(ClientId(7)));
-    let error = client.write::<(), _, _>(patience, |_, _| std::future::pending()).await.unwrap_err();
+    let error = client.write::<(), _, _>(timeouts, |_, _| std::future::pending()).await.unwrap_err();
     assert!(matches!(error, MdmError::Unknown { .. }), "{error:?}");
-    let error = client.write(patience, |_, _| async { Ok(Response::new(())) }).await;
+    let error = client.write(timeouts, |_, _| async { Ok(Response::new(())) }).await;
     assert!(matches!(error, Err(MdmError::NoLeader { .. })), "a new session is asked for: {error:?}");
 }
 
@@ -60,9 +60,9 @@ async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
     let leader = Endpoint::new("127.0.0.1", 2);
     client.state().leader = Some(leader.clone());
     let asked = Mutex::new(Vec::new());
-    let patience = Patience::within(Duration::from_millis(400));
+    let timeouts = CallTimeouts::within(Duration::from_millis(400));
     let error = client
-        .read(patience, |_| {
+        .read(timeouts, |_| {
             asked.lock().unwrap().push((client.leader_guess().0, Instant::now()));
             async { Err::<Response<()>, _>(status::overloaded("full", 50)) }
         })
@@ -78,11 +78,11 @@ async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
 }
 
 #[tokio::test]
-async fn a_cancelled_write_takes_its_session_with_it() {
+async fn a_cancelled_write_abandons_its_session() {
     let client = client(&[1]);
-    let patience = Patience::within(Duration::from_secs(5));
+    let timeouts = CallTimeouts::within(Duration::from_secs(5));
     *client.shared.session.lock().await = Some(Session::new(ClientId(7)));
-    let write = client.write::<(), _, _>(patience, |_, _| std::future::pending());
+    let write = client.write::<(), _, _>(timeouts, |_, _| std::future::pending());
     assert!(tokio::time::timeout(Duration::from_millis(20), write).await.is_err());
     assert_eq!(client.state().abandoned, Some(ClientId(7)));
 }
@@ -90,18 +90,24 @@ async fn a_cancelled_write_takes_its_session_with_it() {
 #[tokio::test(start_paused = true)]
 async fn an_attempt_without_answer_makes_the_outcome_unknown() {
     let client = client(&[1]);
-    let patience = Patience { deadline: Duration::from_millis(50), attempt: Duration::from_millis(20) };
-    let error = client.attempts(patience, Kind::Write, &|_| Box::pin(std::future::pending())).await.unwrap_err();
+    let timeouts = CallTimeouts { deadline: Duration::from_millis(50), attempt: Duration::from_millis(20) };
+    let error = client.retry_loop(timeouts, CallKind::Write, &|_| Box::pin(std::future::pending())).await.unwrap_err();
     assert!(matches!(error, MdmError::Unknown { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn members_are_learned_kept_and_forgotten_only_for_others() {
     let dir = tempfile::tempdir().unwrap();
-    let memory = dir.path().join("mdms");
+    let members_file = dir.path().join("mdms");
     let endpoint = |port| Endpoint::new("127.0.0.1", port);
-    let client =
-        || MdmClient::with_memory("test", vec![endpoint(1), endpoint(2)], memory.clone(), &TlsContext::plaintext());
+    let client = || {
+        MdmClient::with_members_file(
+            "test",
+            vec![endpoint(1), endpoint(2)],
+            members_file.clone(),
+            &TlsContext::plaintext(),
+        )
+    };
     let first = client();
     assert_eq!(first.members(), [endpoint(1), endpoint(2)]);
     first.learn_members(5, vec![]).await;
@@ -112,17 +118,17 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
     assert_eq!(first.members(), [endpoint(2), endpoint(3)], "of a member that lags");
     // After a restart, the learned members come first, followed by the configured ones.
     assert_eq!(client().members(), [endpoint(2), endpoint(3), endpoint(1)]);
-    std::fs::write(&memory, b"\xff nonsense").unwrap();
+    std::fs::write(&members_file, b"\xff nonsense").unwrap();
     assert_eq!(client().members(), [endpoint(1), endpoint(2)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_learned_of_members_that_are_all_gone_asks_the_configured_ones_again() {
+async fn configured_members_are_tried_when_all_learned_ones_fail() {
     let client = client(&[closed_port().await]);
     client.learn_members(1, vec![Endpoint::new("127.0.0.1", closed_port().await)]).await;
     let asked = Mutex::new(std::collections::BTreeSet::new());
     let error = client
-        .read(Patience::within(Duration::from_millis(300)), |_| {
+        .read(CallTimeouts::within(Duration::from_millis(300)), |_| {
             asked.lock().unwrap().insert(client.members());
             async { Err::<Response<()>, _>(Status::unavailable("gone")) }
         })

@@ -16,9 +16,9 @@ use tokio::{sync::watch, time::Instant};
 /// How long a connection waits for a lookup when it has cached addresses. Raft allows 300 ms for the whole connect.
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 /// The outcome of a lookup is reused for this long: a peer that is down is dialed twenty times a second.
-const REUSE: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How often [`Resolver::prefetch`] repeats a lookup that succeeded, and one that failed.
-const PREFETCH_AGAIN: Duration = Duration::from_secs(600);
+const PREFETCH_INTERVAL: Duration = Duration::from_secs(600);
 const PREFETCH_RETRY: Duration = Duration::from_secs(10);
 /// Far more names than a cluster has hosts. Beyond it the name that was looked up longest ago is dropped.
 const MAX_NAMES: usize = 16_384;
@@ -66,7 +66,7 @@ impl Resolver {
 
     /// Fails only for a name that has never resolved in this process.
     pub(super) async fn resolve(&self, host: &str) -> io::Result<Resolved> {
-        let Entry { started, mut state } = self.refresh(host, |_| REUSE);
+        let Entry { started, mut state } = self.refresh(host, |_| CACHE_TTL);
         let has_addresses = !state.borrow().addresses.is_empty();
         let finished = async { drop(state.wait_for(|state| !state.in_flight).await) };
         if has_addresses {
@@ -83,7 +83,7 @@ impl Resolver {
 
     /// Caches the addresses of a host that this process may need later, when DNS may be down.
     pub(super) async fn prefetch(&self, host: &str) {
-        let max_age = |state: &State| if state.addresses.is_empty() { PREFETCH_RETRY } else { PREFETCH_AGAIN };
+        let max_age = |state: &State| if state.addresses.is_empty() { PREFETCH_RETRY } else { PREFETCH_INTERVAL };
         drop(self.refresh(host, max_age).state.wait_for(|state| !state.in_flight).await);
     }
 
@@ -158,12 +158,12 @@ mod tests {
     }
 
     /// Lets the cached outcome expire, runs one lookup to its end, and resolves.
-    async fn after(
+    async fn resolve_after_lookup(
         resolver: &Resolver,
         answers: &Answers,
         answer: io::Result<Vec<SocketAddr>>,
     ) -> io::Result<Resolved> {
-        tokio::time::advance(PREFETCH_AGAIN).await;
+        tokio::time::advance(PREFETCH_INTERVAL).await;
         answers.send(answer).unwrap();
         resolver.prefetch("node1").await;
         resolver.resolve("node1").await
@@ -173,22 +173,22 @@ mod tests {
     async fn the_last_addresses_outlast_a_dns_outage_and_a_new_answer_replaces_them() {
         let (resolver, answers) = resolver();
         let down = || Err(io::Error::other("temporary failure"));
-        let unknown = after(&resolver, &answers, down()).await.unwrap_err();
+        let unknown = resolve_after_lookup(&resolver, &answers, down()).await.unwrap_err();
         assert_eq!(unknown.to_string(), "temporary failure");
-        let first = after(&resolver, &answers, Ok(address(1))).await.unwrap();
+        let first = resolve_after_lookup(&resolver, &answers, Ok(address(1))).await.unwrap();
         assert_eq!(first, Resolved { addresses: address(1), is_stale: false });
-        let kept = after(&resolver, &answers, down()).await.unwrap();
+        let kept = resolve_after_lookup(&resolver, &answers, down()).await.unwrap();
         assert_eq!(kept, Resolved { addresses: address(1), is_stale: true });
-        let moved = after(&resolver, &answers, Ok(address(2))).await.unwrap();
+        let moved = resolve_after_lookup(&resolver, &answers, Ok(address(2))).await.unwrap();
         assert_eq!(moved, Resolved { addresses: address(2), is_stale: false });
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_lookup_that_hangs_delays_one_connection_briefly_and_later_ones_not_at_all() {
         let (resolver, answers) = resolver();
-        after(&resolver, &answers, Ok(address(1))).await.unwrap();
+        resolve_after_lookup(&resolver, &answers, Ok(address(1))).await.unwrap();
         for expected_wait in [LOOKUP_WAIT, Duration::ZERO] {
-            tokio::time::advance(REUSE).await;
+            tokio::time::advance(CACHE_TTL).await;
             let began = Instant::now();
             assert_eq!(resolver.resolve("node1").await.unwrap(), Resolved { addresses: address(1), is_stale: true });
             assert_eq!(began.elapsed(), expected_wait);

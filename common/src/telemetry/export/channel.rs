@@ -10,7 +10,7 @@ use tonic::{
 use crate::telemetry::settings::Collector;
 
 /// The system CA bundle on Debian, then on Red Hat.
-const SYSTEM_AUTHORITIES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+const SYSTEM_CA_BUNDLES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
 /// A configuration error that makes connecting to the collector impossible.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub(super) enum ChannelError {
 }
 
 /// Returns a channel that connects on first use and reconnects after each failure.
-pub(super) fn to(collector: &Collector) -> Result<Channel, ChannelError> {
+pub(super) fn connect_lazily(collector: &Collector) -> Result<Channel, ChannelError> {
     let refused = |source| ChannelError::Endpoint { endpoint: collector.endpoint.clone(), source };
     let endpoint = Endpoint::from_shared(collector.endpoint.clone()).map_err(refused)?;
     let endpoint = endpoint
@@ -47,9 +47,9 @@ pub(super) fn to(collector: &Collector) -> Result<Channel, ChannelError> {
         return Ok(endpoint.connect_lazy());
     }
     let mut tls = ClientTlsConfig::new();
-    let authority = collector.authority.clone();
-    let system = || SYSTEM_AUTHORITIES.iter().map(PathBuf::from).find(|path| path.exists());
-    if let Some(path) = authority.or_else(system) {
+    let ca = collector.ca_file.clone();
+    let system = || SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.exists());
+    if let Some(path) = ca.or_else(system) {
         tls = tls.ca_certificate(Certificate::from_pem(read(&path)?));
     }
     if let Some((certificate, key)) = &collector.identity {

@@ -38,13 +38,13 @@ impl Delivery {
     }
 
     /// Unwraps a newly built channel or exporter. On error, logs that this signal will not be sent and returns `None`.
-    pub(super) fn connected<T, E: fmt::Display>(&self, made: Result<T, E>) -> Option<T> {
+    pub(super) fn ok_or_log<T, E: fmt::Display>(&self, made: Result<T, E>) -> Option<T> {
         made.map_err(|error| tracing::error!("cannot export {}: {error}", self.signal.name())).ok()
     }
 
     /// Awaits the export of `count` items, with the collector's timeout. Returns whether the message was at least
     /// partly accepted.
-    pub(super) async fn of<E: fmt::Display>(
+    pub(super) async fn track<E: fmt::Display>(
         &mut self,
         count: usize,
         sending: impl Future<Output = Result<Rejected, E>>,

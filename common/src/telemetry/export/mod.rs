@@ -58,12 +58,12 @@ pub(super) struct Exports {
 impl Exports {
     /// Creates a queue for each of traces and logs that has a collector.
     pub(super) fn new(settings: &Settings) -> Self {
-        let Settings { traces, metrics, logs, spans, records, metrics_every, .. } = settings;
+        let Settings { traces, metrics, logs, spans, records, metrics_interval, .. } = settings;
         let dropped = |signal: Signal| delivery::LOST.series([&signal.name(), &"queue is full"]);
         Self {
             spans: traces.clone().map(|to| (to, Arc::new(Queue::new(*spans, dropped(Signal::Traces))))),
             records: logs.clone().map(|to| (to, Arc::new(Queue::new(*records, dropped(Signal::Logs))))),
-            metrics: metrics.clone().map(|to| (to, *metrics_every)),
+            metrics: metrics.clone().map(|to| (to, *metrics_interval)),
         }
     }
 
@@ -95,39 +95,39 @@ pub(super) struct Exporter {
 
 impl Exporter {
     /// Flushes and stops the exporter, waiting at most `max`. A hung thread ends with the process.
-    pub(super) fn end(self, most: Duration) {
+    pub(super) fn shut_down(self, max: Duration) {
         self.stop.cancel();
-        let _ = self.ended.recv_timeout(most);
+        let _ = self.ended.recv_timeout(max);
     }
 }
 
 async fn send_spans(exports: Option<(Collector, Arc<Queue<SpanData>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Traces, &collector);
-    let Some(channel) = delivery.connected(channel::to(&collector)) else { return };
+    let Some(channel) = delivery.ok_or_log(channel::connect_lazily(&collector)) else { return };
     let builder = SpanExporter::builder().with_tonic().with_channel(channel).with_metadata(headers(&collector));
     let builder = if collector.gzip { builder.with_compression(Compression::Gzip) } else { builder };
-    let Some(mut exporter) = delivery.connected(builder.with_timeout(collector.timeout).build()) else { return };
+    let Some(mut exporter) = delivery.ok_or_log(builder.with_timeout(collector.timeout).build()) else { return };
     let listener = Listener::new();
     while let Some(batch) = queue.batch(stop).await {
-        exporter.set_resource(&described());
+        exporter.set_resource(&process_resource());
         let count = batch.len();
-        delivery.of(count, listener.to(exporter.export(batch))).await;
+        delivery.track(count, listener.capture(exporter.export(batch))).await;
     }
 }
 
 async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Logs, &collector);
-    let Some(channel) = delivery.connected(channel::to(&collector)) else { return };
+    let Some(channel) = delivery.ok_or_log(channel::connect_lazily(&collector)) else { return };
     let builder = LogExporter::builder().with_tonic().with_channel(channel).with_metadata(headers(&collector));
     let builder = if collector.gzip { builder.with_compression(Compression::Gzip) } else { builder };
-    let Some(mut exporter) = delivery.connected(builder.with_timeout(collector.timeout).build()) else { return };
+    let Some(mut exporter) = delivery.ok_or_log(builder.with_timeout(collector.timeout).build()) else { return };
     let listener = Listener::new();
     while let Some(batch) = queue.batch(stop).await {
-        exporter.set_resource(&described());
+        exporter.set_resource(&process_resource());
         let batch = batch.iter().map(|(record, scope)| (record, scope)).collect::<Vec<_>>();
-        delivery.of(batch.len(), listener.to(exporter.export(LogBatch::new(&batch)))).await;
+        delivery.track(batch.len(), listener.capture(exporter.export(LogBatch::new(&batch)))).await;
     }
 }
 
@@ -135,7 +135,7 @@ async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &C
 async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &CancellationToken) {
     let Some((collector, every)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Metrics, &collector);
-    let Some(channel) = delivery.connected(channel::to(&collector)) else { return };
+    let Some(channel) = delivery.ok_or_log(channel::connect_lazily(&collector)) else { return };
     let headers = headers(&collector);
     let mut client = MetricsServiceClient::with_interceptor(channel, move |mut request: tonic::Request<()>| {
         // Add to gRPC's own headers instead of replacing them: they say how the message is compressed.
@@ -163,7 +163,7 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
                 let partial = client.export(request).await?.into_inner().partial_success.unwrap_or_default();
                 Ok::<_, tonic::Status>(Rejected::new(partial.rejected_data_points, partial.error_message))
             };
-            if !delivery.of(count, sending).await {
+            if !delivery.track(count, sending).await {
                 // Metrics are cumulative, so the next export covers what is skipped here.
                 break;
             }
@@ -171,7 +171,7 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
     }
 }
 
-fn described() -> Resource {
+fn process_resource() -> Resource {
     let attributes = resource::attributes().into_iter().map(|(name, value)| opentelemetry::KeyValue::new(name, value));
     Resource::builder_empty().with_attributes(attributes).build()
 }

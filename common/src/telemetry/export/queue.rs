@@ -67,9 +67,9 @@ impl<T> Queue<T> {
     pub(super) async fn batch(&self, stop: &CancellationToken) -> Option<Vec<T>> {
         loop {
             if !stop.is_cancelled() && self.waiting.load(Relaxed) < self.batching.batch {
-                self.pause(self.batching.every, stop).await;
+                self.pause(self.batching.interval, stop).await;
             }
-            let batch = self.take();
+            let batch = self.take_batch();
             if !batch.is_empty() {
                 return Some(batch);
             }
@@ -79,15 +79,15 @@ impl<T> Queue<T> {
         }
     }
 
-    async fn pause(&self, most: Duration, stop: &CancellationToken) {
+    async fn pause(&self, max: Duration, stop: &CancellationToken) {
         tokio::select! {
             () = self.full_batch.notified() => {}
-            () = tokio::time::sleep(most) => {}
+            () = tokio::time::sleep(max) => {}
             () = stop.cancelled() => {}
         }
     }
 
-    fn take(&self) -> Vec<T> {
+    fn take_batch(&self) -> Vec<T> {
         let receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
         let batch: Vec<_> = receiver.try_iter().take(self.batching.batch).collect();
         self.waiting.fetch_sub(batch.len(), Relaxed);
@@ -108,9 +108,9 @@ mod tests {
         DROPPED: Counter = "pflex.test.dropped", "{item}", [];
     }
 
-    fn queue(every: Duration) -> Queue<usize> {
+    fn queue(interval: Duration) -> Queue<usize> {
         assert_eq!(TABLE.instruments.len(), 1);
-        Queue::new(Batching { queue: 10, batch: 4, every }, Registry::new().series(&DROPPED, []))
+        Queue::new(Batching { queue: 10, batch: 4, interval }, Registry::new().series(&DROPPED, []))
     }
 
     #[tokio::test]
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_few_are_taken_when_their_time_has_come() {
+    async fn a_partial_batch_is_taken_after_the_interval() {
         let (queue, stop) = (queue(Duration::from_millis(50)), CancellationToken::new());
         let began = tokio::time::Instant::now();
         queue.put(7);

@@ -52,28 +52,28 @@ impl Visit for Rejected {
 
 /// Captures the rejections that one exporter logs.
 pub(super) struct Listener {
-    heard: Arc<Mutex<Rejected>>,
-    ear: Dispatch,
+    captured: Arc<Mutex<Rejected>>,
+    dispatch: Dispatch,
 }
 
 impl Listener {
     pub(super) fn new() -> Self {
-        let heard = Arc::default();
-        let ear = Dispatch::new(Ear(Arc::clone(&heard)));
-        Self { heard, ear }
+        let captured = Arc::default();
+        let dispatch = Dispatch::new(RejectionSubscriber(Arc::clone(&captured)));
+        Self { captured, dispatch }
     }
 
     /// Runs an export and returns the rejections that it logged.
-    pub(super) async fn to(&self, sending: impl Future<Output = OTelSdkResult>) -> Result<Rejected, OTelSdkError> {
-        sending.with_subscriber(self.ear.clone()).await?;
-        Ok(std::mem::take(&mut *self.heard.lock().unwrap_or_else(PoisonError::into_inner)))
+    pub(super) async fn capture(&self, sending: impl Future<Output = OTelSdkResult>) -> Result<Rejected, OTelSdkError> {
+        sending.with_subscriber(self.dispatch.clone()).await?;
+        Ok(std::mem::take(&mut *self.captured.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 
 /// A subscriber that enables only the exporters' warnings, so that it adds no cost to the process's other log events.
-struct Ear(Arc<Mutex<Rejected>>);
+struct RejectionSubscriber(Arc<Mutex<Rejected>>);
 
-impl Subscriber for Ear {
+impl Subscriber for RejectionSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.target() == EXPORTERS && metadata.is_event() && *metadata.level() <= Level::WARN
     }

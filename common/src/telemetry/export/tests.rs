@@ -26,7 +26,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use super::*;
 use crate::telemetry::{
     logs::bridge,
-    trace::{Context, Finished, Kind},
+    trace::{Context, FinishedSpan, Kind},
 };
 
 crate::instruments! {
@@ -41,31 +41,31 @@ fn settings(variables: &[(&str, &str)]) -> Settings {
     let settings = Settings::read(&|name| {
         variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
     });
-    assert_eq!(settings.complaints, [""; 0]);
+    assert_eq!(settings.warnings, [""; 0]);
     settings
 }
 
 fn span(name: &'static str) -> SpanData {
-    let (parent, attributes) = (Context::root().chosen(), vec![("pflex.volume.name", "demo".to_owned())]);
+    let (parent, attributes) = (Context::root().with_sampling(), vec![("pflex.volume.name", "demo".to_owned())]);
     let (began, took) = (Instant::now(), Duration::from_millis(3));
     let failure = Some("no space left".to_owned());
     let (context, parent) = (parent.child(), Some(parent));
-    Finished { context, parent, name: name.into(), kind: Kind::Server, began, took, failure, attributes }.into()
+    FinishedSpan { context, parent, name: name.into(), kind: Kind::Server, began, took, failure, attributes }.into()
 }
 
 /// A collector that stores every request.
 #[derive(Clone, Default)]
-struct Keeping(Arc<Kept>);
+struct RecordingCollector(Arc<Received>);
 
 #[derive(Default)]
-struct Kept {
+struct Received {
     traces: Mutex<Vec<ExportTraceServiceRequest>>,
     logs: Mutex<Vec<ExportLogsServiceRequest>>,
     metrics: Mutex<Vec<ExportMetricsServiceRequest>>,
 }
 
 /// Stores a request if it has the configured authorization header.
-fn keep<T, R: Default>(kept: &Mutex<Vec<T>>, request: Request<T>) -> Result<Response<R>, Status> {
+fn store_request<T, R: Default>(kept: &Mutex<Vec<T>>, request: Request<T>) -> Result<Response<R>, Status> {
     let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
     if header != Some("Bearer x") {
         return Err(Status::unauthenticated("no header"));
@@ -75,32 +75,32 @@ fn keep<T, R: Default>(kept: &Mutex<Vec<T>>, request: Request<T>) -> Result<Resp
 }
 
 #[tonic::async_trait]
-impl TraceService for Keeping {
+impl TraceService for RecordingCollector {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        keep(&self.0.traces, request)
+        store_request(&self.0.traces, request)
     }
 }
 
 #[tonic::async_trait]
-impl LogsService for Keeping {
+impl LogsService for RecordingCollector {
     async fn export(
         &self,
         request: Request<ExportLogsServiceRequest>,
     ) -> Result<Response<ExportLogsServiceResponse>, Status> {
-        keep(&self.0.logs, request)
+        store_request(&self.0.logs, request)
     }
 }
 
 #[tonic::async_trait]
-impl MetricsService for Keeping {
+impl MetricsService for RecordingCollector {
     async fn export(
         &self,
         request: Request<ExportMetricsServiceRequest>,
     ) -> Result<Response<ExportMetricsServiceResponse>, Status> {
-        keep(&self.0.metrics, request)
+        store_request(&self.0.metrics, request)
     }
 }
 
@@ -109,10 +109,10 @@ fn is_of_this_process(resource: Option<&SentResource>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_three_signals_arrive_with_what_the_process_is() {
+async fn all_three_signals_arrive_with_resource_attributes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let collector = Keeping::default();
+    let collector = RecordingCollector::default();
     let server = tonic::transport::Server::builder()
         .add_service(TraceServiceServer::new(collector.clone()).accept_compressed(Gzip))
         .add_service(LogsServiceServer::new(collector.clone()).accept_compressed(Gzip))
@@ -126,7 +126,7 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
         ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20x"),
         ("OTEL_METRIC_EXPORT_INTERVAL", "3600000"),
     ]);
-    resource::describe("pflex.test.name", "all three");
+    resource::set_attribute("pflex.test.name", "all three");
     let exports = Exports::new(&settings);
     let (_, spans) = exports.spans.clone().unwrap();
     let (_, records) = exports.records.clone().unwrap();
@@ -135,14 +135,14 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
     let took = TOOK.series([&"write"]);
     took.record(Duration::from_millis(1));
     spans.put(span("create"));
-    let context = Context::root().chosen();
-    let subscriber = tracing_subscriber::registry().with(bridge::to(records));
+    let context = Context::root().with_sampling();
+    let subscriber = tracing_subscriber::registry().with(bridge::layer(records));
     tracing::subscriber::with_default(subscriber, || {
-        context.scope_now(|| tracing::warn!(volume = "demo", "it is full"));
+        context.sync_scope(|| tracing::warn!(volume = "demo", "it is full"));
         tracing::error!(target: "h2::client", "what the exporter is made of does not feed it");
     });
     // Shutdown flushes everything, regardless of the export intervals.
-    tokio::task::spawn_blocking(move || exporter.end(Duration::from_secs(30))).await.unwrap();
+    tokio::task::spawn_blocking(move || exporter.shut_down(Duration::from_secs(30))).await.unwrap();
 
     let traces = collector.0.traces.lock().unwrap();
     let sent = &traces[0].resource_spans[0];
@@ -163,7 +163,7 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
 
 /// A collector that accepts every message but rejects one item in it.
 #[derive(Clone)]
-struct Picky;
+struct RejectingCollector;
 
 /// Lost log records are counted for the whole process, so tests that lose some take turns.
 static LOSING_LOGS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -171,7 +171,7 @@ static LOSING_LOGS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 const TOO_OLD: &str = "too old";
 
 #[tonic::async_trait]
-impl TraceService for Picky {
+impl TraceService for RejectingCollector {
     async fn export(
         &self,
         _: Request<ExportTraceServiceRequest>,
@@ -182,7 +182,7 @@ impl TraceService for Picky {
 }
 
 #[tonic::async_trait]
-impl LogsService for Picky {
+impl LogsService for RejectingCollector {
     async fn export(
         &self,
         _: Request<ExportLogsServiceRequest>,
@@ -193,7 +193,7 @@ impl LogsService for Picky {
 }
 
 #[tonic::async_trait]
-impl MetricsService for Picky {
+impl MetricsService for RejectingCollector {
     async fn export(
         &self,
         _: Request<ExportMetricsServiceRequest>,
@@ -204,14 +204,14 @@ impl MetricsService for Picky {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_collector_rejects_of_a_message_is_lost() {
+async fn rejected_items_are_counted_as_lost() {
     let _alone = LOSING_LOGS.lock().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let server = tonic::transport::Server::builder()
-        .add_service(TraceServiceServer::new(Picky))
-        .add_service(LogsServiceServer::new(Picky))
-        .add_service(MetricsServiceServer::new(Picky));
+        .add_service(TraceServiceServer::new(RejectingCollector))
+        .add_service(LogsServiceServer::new(RejectingCollector))
+        .add_service(MetricsServiceServer::new(RejectingCollector));
     drop(tokio::spawn(
         server.serve_with_incoming(crate::net::incoming(listener, &crate::net::TlsContext::plaintext())),
     ));
@@ -220,13 +220,13 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
 
     // Other tests lose spans, too, and all are counted together.
     let (collector, _) = exports.spans.clone().unwrap();
-    let channel = channel::to(&collector).unwrap();
+    let channel = channel::connect_lazily(&collector).unwrap();
     let spans = SpanExporter::builder().with_tonic().with_channel(channel).build().unwrap();
-    let rejected = Listener::new().to(spans.export(vec![span("one"), span("other")])).await.unwrap();
+    let rejected = Listener::new().capture(spans.export(vec![span("one"), span("other")])).await.unwrap();
     assert_eq!(rejected, Rejected::new(1, TOO_OLD.to_owned()));
 
     let (_, records) = exports.records.clone().unwrap();
-    tracing::subscriber::with_default(tracing_subscriber::registry().with(bridge::to(records)), || {
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(bridge::layer(records)), || {
         tracing::warn!("one");
         tracing::warn!("other");
     });
@@ -249,12 +249,12 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
 
 /// A collector that answers after a delay, and optionally with an error.
 #[derive(Clone, Copy)]
-struct Odd {
+struct FaultyCollector {
     after: Duration,
     refuses: bool,
 }
 
-impl Odd {
+impl FaultyCollector {
     async fn answer<R: Default>(self) -> Result<Response<R>, Status> {
         tokio::time::sleep(self.after).await;
         if self.refuses { Err(Status::permission_denied("not you")) } else { Ok(Response::new(R::default())) }
@@ -262,7 +262,7 @@ impl Odd {
 }
 
 #[tonic::async_trait]
-impl TraceService for Odd {
+impl TraceService for FaultyCollector {
     async fn export(
         &self,
         _: Request<ExportTraceServiceRequest>,
@@ -272,7 +272,7 @@ impl TraceService for Odd {
 }
 
 #[tonic::async_trait]
-impl LogsService for Odd {
+impl LogsService for FaultyCollector {
     async fn export(
         &self,
         _: Request<ExportLogsServiceRequest>,
@@ -282,7 +282,7 @@ impl LogsService for Odd {
 }
 
 #[tonic::async_trait]
-impl MetricsService for Odd {
+impl MetricsService for FaultyCollector {
     async fn export(
         &self,
         _: Request<ExportMetricsServiceRequest>,
@@ -293,7 +293,7 @@ impl MetricsService for Odd {
 
 /// Floods all three signals. The thread that records them must finish although an export may take an hour, the queues must keep
 /// their bounds, and the end of the process must not wait for the collector.
-async fn harms_nobody(listener: Option<TcpListener>, odd: Option<Odd>) {
+async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Option<FaultyCollector>) {
     const RECORDED: u32 = 100_000;
     let _alone = LOSING_LOGS.lock().await;
     let address = match &listener {
@@ -328,7 +328,7 @@ async fn harms_nobody(listener: Option<TcpListener>, odd: Option<Odd>) {
         (0..RECORDED).for_each(|_| spans.put(one.clone()));
         assert!(spans.waiting() <= 1_000, "{} spans wait", spans.waiting());
         assert!(spans.dropped() > 0, "a flood does not fit");
-        let subscriber = tracing_subscriber::registry().with(bridge::to(Arc::clone(&records)));
+        let subscriber = tracing_subscriber::registry().with(bridge::layer(Arc::clone(&records)));
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..RECORDED {
                 tracing::warn!("flood");
@@ -342,29 +342,29 @@ async fn harms_nobody(listener: Option<TcpListener>, odd: Option<Odd>) {
         assert_eq!(counted, Some(f64::from(RECORDED)));
     });
     recording.await.unwrap();
-    tokio::task::spawn_blocking(move || exporter.end(Duration::from_millis(10))).await.unwrap();
+    tokio::task::spawn_blocking(move || exporter.shut_down(Duration::from_millis(10))).await.unwrap();
     drop(held);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collector_that_is_not_there_harms_nobody() {
-    harms_nobody(None, None).await;
+    assert_recording_never_blocks(None, None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collector_that_hangs_harms_nobody() {
     // The kernel accepts the connections, but nothing reads from them.
-    harms_nobody(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), None).await;
+    assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collector_that_is_slow_harms_nobody() {
-    let slow = Odd { after: Duration::from_millis(200), refuses: false };
-    harms_nobody(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), Some(slow)).await;
+    let slow = FaultyCollector { after: Duration::from_millis(200), refuses: false };
+    assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), Some(slow)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collector_that_refuses_harms_nobody() {
-    let refuses = Odd { after: Duration::ZERO, refuses: true };
-    harms_nobody(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), Some(refuses)).await;
+    let refuses = FaultyCollector { after: Duration::ZERO, refuses: true };
+    assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), Some(refuses)).await;
 }

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tonic::Code;
 
 use crate::{
-    mdm::{MdmClient, Patience},
+    mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
 };
 
@@ -57,7 +57,7 @@ pub(super) async fn report(reporter: &Reporter, filter: String, requested_by: St
     let client = MdmClient::new(name.clone(), mdms, &tls);
     let request = ReportLogFilterRequest { kind: kind.into(), name, filter, requested_by };
     let reporting = tokio::spawn(async move {
-        let reported = client.read(Patience::within(RETRY_FOR), |connection| {
+        let reported = client.read(CallTimeouts::within(RETRY_FOR), |connection| {
             let request = request.clone();
             async move { LogFiltersClient::new(connection).report(request).await }
         });

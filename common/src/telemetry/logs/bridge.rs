@@ -21,20 +21,20 @@ use crate::telemetry::{
 };
 
 /// The crates that the exporter itself uses. Exporting their log events would cause more of them, in a feedback loop.
-const EXPORTERS_OWN: [&str; 7] = ["h2", "hyper", "hyper_util", "opentelemetry", "rustls", "tonic", "tower"];
+const EXPORTER_CRATES: [&str; 7] = ["h2", "hyper", "hyper_util", "opentelemetry", "rustls", "tonic", "tower"];
 
 /// Returns a `tracing` layer that puts log events into `queue`.
-pub(in crate::telemetry) fn to<S>(queue: Arc<Queue<Record>>) -> Box<dyn Layer<S> + Send + Sync>
+pub(in crate::telemetry) fn layer<S>(queue: Arc<Queue<Record>>) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
     let provider = SdkLoggerProvider::builder().with_log_processor(Enqueue(queue)).build();
-    OpenTelemetryTracingBridge::new(&provider).with_filter(filter_fn(is_ours)).boxed()
+    OpenTelemetryTracingBridge::new(&provider).with_filter(filter_fn(should_export)).boxed()
 }
 
-fn is_ours(metadata: &Metadata<'_>) -> bool {
+fn should_export(metadata: &Metadata<'_>) -> bool {
     let krate = metadata.target().split("::").next().unwrap_or_default();
-    !EXPORTERS_OWN.contains(&krate) && !krate.starts_with("opentelemetry")
+    !EXPORTER_CRATES.contains(&krate) && !krate.starts_with("opentelemetry")
 }
 
 struct Enqueue(Arc<Queue<Record>>);

@@ -18,58 +18,58 @@ crate::instruments! {
 }
 
 /// Maximum number of lines per call site in one [`WINDOW`].
-const MOST: u64 = 100;
+const MAX_LINES: u64 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// The `tracing` layer that suppresses the excess lines.
 #[derive(Debug, Default)]
-pub(super) struct Limit(Mutex<Sites>);
+pub(super) struct RateLimit(Mutex<Sites>);
 
 /// The current window of each call site that has logged.
 #[derive(Debug, Default)]
 struct Sites {
-    windows: HashMap<Place, Window>,
-    looked: Option<Instant>,
+    windows: HashMap<CallSite, Window>,
+    last_scan: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Window {
     began: Instant,
-    said: u64,
+    lines: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-struct Place {
+struct CallSite {
     file: &'static str,
     line: u32,
 }
 
-impl<S: Subscriber> Layer<S> for Limit {
+impl<S: Subscriber> Layer<S> for RateLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         // Debug and trace lines are never limited: they appear only on request, and then all are wanted.
         if *metadata.level() > Level::INFO || metadata.target() == module_path!() {
             return true;
         }
-        let place = Place::of(metadata);
+        let site = CallSite::from_metadata(metadata);
         let (allowed, left_out) = {
             let mut sites = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let now = Instant::now();
             // Collect the expired windows first, because this call site's may be among them.
-            let mut left_out = sites.left_out(now);
-            let (allowed, before) = sites.says(place, now);
-            left_out.extend(before.map(|lines| (place, lines)));
+            let mut left_out = sites.take_suppressed(now);
+            let (allowed, before) = sites.admit(site, now);
+            left_out.extend(before.map(|lines| (site, lines)));
             (allowed, left_out)
         };
-        for (Place { file, line }, lines) in left_out {
+        for (CallSite { file, line }, lines) in left_out {
             tracing::warn!(
                 lines,
-                "log lines suppressed: {file}:{line} logged more than {MOST} lines in {} s",
+                "log lines suppressed: {file}:{line} logged more than {MAX_LINES} lines in {} s",
                 WINDOW.as_secs()
             );
         }
         if !allowed {
-            SUPPRESSED.shared([&place.file, &place.line]).increment();
+            SUPPRESSED.shared([&site.file, &site.line]).increment();
         }
         allowed
     }
@@ -78,39 +78,39 @@ impl<S: Subscriber> Layer<S> for Limit {
 impl Sites {
     /// Counts a line. Returns whether it may be logged and, if a window has just ended, how many lines that window
     /// suppressed.
-    fn says(&mut self, place: Place, now: Instant) -> (bool, Option<u64>) {
-        let new = Window { began: now, said: 0 };
-        let window = self.windows.entry(place).or_insert(new);
+    fn admit(&mut self, site: CallSite, now: Instant) -> (bool, Option<u64>) {
+        let new = Window { began: now, lines: 0 };
+        let window = self.windows.entry(site).or_insert(new);
         let is_over = now.duration_since(window.began) >= WINDOW;
-        let before = is_over.then(|| std::mem::replace(window, new)).and_then(Window::left_out);
-        window.said += 1;
-        (window.said <= MOST, before)
+        let before = is_over.then(|| std::mem::replace(window, new)).and_then(Window::suppressed);
+        window.lines += 1;
+        (window.lines <= MAX_LINES, before)
     }
 
     /// Returns the number of lines suppressed in each expired window, once per window. Scans at most once a second.
-    fn left_out(&mut self, now: Instant) -> Vec<(Place, u64)> {
-        if self.looked.is_some_and(|at| now.duration_since(at) < Duration::from_secs(1)) {
+    fn take_suppressed(&mut self, now: Instant) -> Vec<(CallSite, u64)> {
+        if self.last_scan.is_some_and(|at| now.duration_since(at) < Duration::from_secs(1)) {
             return Vec::new();
         }
-        self.looked = Some(now);
+        self.last_scan = Some(now);
         let over = self.windows.iter_mut().filter(|(_, window)| now.duration_since(window.began) >= WINDOW);
-        let over = over.filter_map(|(place, window)| {
-            let lines = window.left_out()?;
-            window.said = 0;
-            Some((*place, lines))
+        let over = over.filter_map(|(site, window)| {
+            let lines = window.suppressed()?;
+            window.lines = 0;
+            Some((*site, lines))
         });
         over.collect()
     }
 }
 
 impl Window {
-    fn left_out(self) -> Option<u64> {
-        self.said.checked_sub(MOST).filter(|lines| *lines > 0)
+    fn suppressed(self) -> Option<u64> {
+        self.lines.checked_sub(MAX_LINES).filter(|lines| *lines > 0)
     }
 }
 
-impl Place {
-    fn of(metadata: &Metadata<'static>) -> Self {
+impl CallSite {
+    fn from_metadata(metadata: &Metadata<'static>) -> Self {
         Self { file: metadata.file().unwrap_or_else(|| metadata.target()), line: metadata.line().unwrap_or(0) }
     }
 }
@@ -122,29 +122,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_says_so_many_lines_and_what_was_left_out_is_told_once() {
-        let (one, other) = (Place { file: "a.rs", line: 1 }, Place { file: "a.rs", line: 2 });
+    fn a_call_site_is_limited_and_suppressed_lines_are_reported_once() {
+        let (one, other) = (CallSite { file: "a.rs", line: 1 }, CallSite { file: "a.rs", line: 2 });
         let (mut sites, start) = (Sites::default(), Instant::now());
-        let said = (0..250).filter(|_| sites.says(one, start).0).count() as u64;
-        assert_eq!((said, sites.left_out(start)), (MOST, vec![]));
-        assert_eq!(sites.says(other, start), (true, None), "another place");
+        let said = (0..250).filter(|_| sites.admit(one, start).0).count() as u64;
+        assert_eq!((said, sites.take_suppressed(start)), (MAX_LINES, vec![]));
+        assert_eq!(sites.admit(other, start), (true, None), "another place");
         let later = start + WINDOW;
-        assert_eq!(sites.left_out(later), [(one, 150)]);
-        assert_eq!(sites.says(one, later), (true, None));
-        assert_eq!(sites.left_out(later + Duration::from_secs(2)), []);
+        assert_eq!(sites.take_suppressed(later), [(one, 150)]);
+        assert_eq!(sites.admit(one, later), (true, None));
+        assert_eq!(sites.take_suppressed(later + Duration::from_secs(2)), []);
     }
 
     #[test]
-    fn a_flood_that_goes_on_is_told_with_each_window() {
-        let place = Place { file: "a.rs", line: 1 };
+    fn a_continuing_flood_is_reported_in_each_window() {
+        let site = CallSite { file: "a.rs", line: 1 };
         let (mut sites, start) = (Sites::default(), Instant::now());
-        assert!((0..250).all(|n| sites.says(place, start) == (n < MOST, None)));
-        assert_eq!(sites.says(place, start + WINDOW), (true, Some(150)));
-        assert_eq!(sites.left_out(start + WINDOW), []);
+        assert!((0..250).all(|n| sites.admit(site, start) == (n < MAX_LINES, None)));
+        assert_eq!(sites.admit(site, start + WINDOW), (true, Some(150)));
+        assert_eq!(sites.take_suppressed(start + WINDOW), []);
     }
 
     #[test]
-    fn only_a_flood_is_cut_short_and_details_never_are() {
+    fn only_floods_are_limited_and_debug_lines_never() {
         struct Lines(std::sync::Arc<Mutex<Vec<Level>>>);
         impl<S: Subscriber> Layer<S> for Lines {
             fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -152,7 +152,7 @@ mod tests {
             }
         }
         let lines = std::sync::Arc::new(Mutex::new(Vec::new()));
-        let subscriber = tracing_subscriber::registry().with(Limit::default()).with(Lines(lines.clone()));
+        let subscriber = tracing_subscriber::registry().with(RateLimit::default()).with(Lines(lines.clone()));
         tracing::subscriber::with_default(subscriber, || {
             (0..150).for_each(|n| tracing::info!(target: "flood", n, "again"));
             (0..150).for_each(|n| tracing::debug!(target: "flood", n, "again"));

@@ -22,7 +22,7 @@ use super::{
 };
 pub use audit::Reporter;
 use format::WithTrace;
-use limit::Limit;
+use limit::RateLimit;
 pub use service::{ThisProcess, answer, service};
 
 /// The default log filter.
@@ -38,7 +38,7 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 pub enum FilterError {
     /// The filter does not parse.
     #[error("invalid log filter `{filter}`: {why}; write one like `debug` or `info,pflex_sds=debug`")]
-    Unreadable {
+    Invalid {
         /// The filter as given.
         filter: String,
         /// The parse error.
@@ -60,8 +60,8 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
     } else {
         lines.event_format(WithTrace::text(fmt::format().with_ansi(false))).boxed()
     };
-    let outputs = [lines].into_iter().chain(records.map(bridge::to)).collect::<Vec<_>>();
-    if tracing_subscriber::registry().with(filter).with(Limit::default()).with(outputs).try_init().is_ok() {
+    let outputs = [lines].into_iter().chain(records.map(bridge::layer)).collect::<Vec<_>>();
+    if tracing_subscriber::registry().with(filter).with(RateLimit::default()).with(outputs).try_init().is_ok() {
         drop(FILTER.set(handle));
     }
     if let Some(refused) = refused {
@@ -79,7 +79,7 @@ fn from_environment() -> (EnvFilter, Option<FilterError>) {
 }
 
 fn parse(filter: &str) -> Result<EnvFilter, FilterError> {
-    let refused = |why: String| FilterError::Unreadable { filter: filter.to_owned(), why };
+    let refused = |why: String| FilterError::Invalid { filter: filter.to_owned(), why };
     for part in filter.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         // A bare word that is not a level would be taken as a module name, and would silence all other lines.
         if !part.contains(['=', '[', ':', '_']) && part.parse::<LevelFilter>().is_err() {

@@ -10,7 +10,7 @@ use pflex_proto::{
 use tonic::{Request, Response, Status};
 
 use super::{FilterError, Reporter, audit, filter, set_filter};
-use crate::{certificate::Part, net::Peer};
+use crate::{certificate::ProcessRole, net::Peer};
 
 /// Implements the [`Process`] service for this process.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub async fn answer(
 ) -> Result<LogFilterReply, Status> {
     let refused = |error: FilterError| {
         let reason = match error {
-            FilterError::Unreadable { .. } => Reason::Invalid,
+            FilterError::Invalid { .. } => Reason::Invalid,
             FilterError::Fixed => Reason::Precondition,
         };
         status::status(reason, error.to_string())
@@ -66,7 +66,7 @@ impl Process for ThisProcess {
 /// Returns whether the peer may change the filter. Certificates from an operator's own CA name no role, so all of them
 /// may.
 fn is_mdm_or_owner(peer: &Peer) -> bool {
-    peer.member().map_or_else(|| peer.is_of_the_cluster(), |member| member.part == Part::Mdm)
+    peer.member().map_or_else(|| peer.is_cluster_process(), |member| member.role == ProcessRole::Mdm)
 }
 
 #[cfg(test)]
@@ -75,7 +75,7 @@ mod tests {
     use rcgen::{CertificateParams, KeyPair, SanType};
 
     use super::*;
-    use crate::{certificate::Member, net::TlsContext};
+    use crate::{certificate::ProcessIdentity, net::TlsContext};
 
     async fn is_refused(peer: Peer, filter: Option<&str>) -> bool {
         let mut request = Request::new(LogFilterRequest { filter: filter.map(Into::into), ..Default::default() });
@@ -92,13 +92,13 @@ mod tests {
         let remote = || Peer::new("192.0.2.1:1".parse().ok(), "192.0.2.2:9100".parse().ok());
         assert!(is_refused(remote(), Some("off")).await);
         assert!(!is_refused(remote(), None).await, "reading needs no rights");
-        for part in [Part::Mdm, Part::Sds, Part::Sdc, Part::Mgmt] {
-            let name = Member { cluster: ClusterId::default(), part, id: 1 }.to_string();
+        for role in [ProcessRole::Mdm, ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mgmt] {
+            let name = ProcessIdentity { cluster: ClusterId::default(), role, id: 1 }.to_string();
             let mut params = CertificateParams::default();
             params.subject_alt_names = vec![SanType::URI(name.try_into().unwrap())];
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            let refused = is_refused(remote().certified(Some(certificate.der())), Some("info")).await;
-            assert_eq!(refused, part != Part::Mdm, "{part}");
+            let refused = is_refused(remote().with_certificate(Some(certificate.der())), Some("info")).await;
+            assert_eq!(refused, role != ProcessRole::Mdm, "{role}");
         }
     }
 }

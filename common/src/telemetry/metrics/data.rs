@@ -6,9 +6,9 @@ use std::ops::AddAssign;
 #[derive(Clone, PartialEq, Debug)]
 pub enum Data {
     /// The value of an integer counter or up-down counter.
-    Whole(i64),
+    Integer(i64),
     /// The value of a gauge, or of a counter of seconds.
-    Real(f64),
+    Float(f64),
     /// The value of a histogram.
     Buckets {
         /// The inclusive upper bounds of all buckets but the last, in the instrument's unit.
@@ -24,20 +24,20 @@ impl Data {
     /// Returns whether the value, or any bucket, is lower than in an earlier reading of the same series.
     pub(super) fn is_less(&self, before: &Self) -> bool {
         match (self, before) {
-            (Self::Whole(now), Self::Whole(before)) => now < before,
-            (Self::Real(now), Self::Real(before)) => now < before,
+            (Self::Integer(now), Self::Integer(before)) => now < before,
+            (Self::Float(now), Self::Float(before)) => now < before,
             (Self::Buckets { counts: now, .. }, Self::Buckets { counts: before, .. }) => {
                 now.iter().zip(before).any(|(now, before)| now < before)
             }
-            (Self::Whole(_) | Self::Real(_) | Self::Buckets { .. }, _) => false,
+            (Self::Integer(_) | Self::Float(_) | Self::Buckets { .. }, _) => false,
         }
     }
 
     /// Returns a histogram's sample count, or any other series' value.
     pub fn total(&self) -> f64 {
         match self {
-            Self::Whole(value) => *value as f64,
-            Self::Real(value) => *value,
+            Self::Integer(value) => *value as f64,
+            Self::Float(value) => *value,
             Self::Buckets { counts, .. } => counts.iter().sum::<u64>() as f64,
         }
     }
@@ -47,13 +47,13 @@ impl Data {
 impl AddAssign for Data {
     fn add_assign(&mut self, other: Self) {
         match (self, other) {
-            (Self::Whole(value), Self::Whole(more)) => *value = value.saturating_add(more),
-            (Self::Real(value), Self::Real(more)) => *value += more,
+            (Self::Integer(value), Self::Integer(more)) => *value = value.saturating_add(more),
+            (Self::Float(value), Self::Float(more)) => *value += more,
             (Self::Buckets { counts, sum, .. }, Self::Buckets { counts: more, sum: further, .. }) => {
                 counts.iter_mut().zip(more).for_each(|(count, more)| *count = count.saturating_add(more));
                 *sum += further;
             }
-            (Self::Whole(_) | Self::Real(_) | Self::Buckets { .. }, _) => {
+            (Self::Integer(_) | Self::Float(_) | Self::Buckets { .. }, _) => {
                 debug_assert!(false, "an instrument has one kind of value");
             }
         }

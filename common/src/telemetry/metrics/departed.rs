@@ -13,13 +13,13 @@ use super::{
 
 /// Tracks the per-volume series that disappear between snapshots. Holds a copy of those in the last snapshot.
 #[derive(Debug)]
-pub(super) struct Departed {
+pub(super) struct RemovedVolumes {
     seen: BTreeMap<&'static str, Family>,
     /// The retained counts, by instrument and by the attributes other than the volume.
     sums: BTreeMap<&'static str, BTreeMap<Labels, Point>>,
 }
 
-impl Departed {
+impl RemovedVolumes {
     /// Creates an empty tracker.
     pub(super) const fn new() -> Self {
         Self { seen: BTreeMap::new(), sums: BTreeMap::new() }
@@ -27,7 +27,7 @@ impl Departed {
 
     /// Compares a new snapshot with the previous one, and gives each family its retained counts. Snapshots must be
     /// passed in order.
-    pub(super) fn look(&mut self, families: &mut BTreeMap<&'static str, Family>) {
+    pub(super) fn update(&mut self, families: &mut BTreeMap<&'static str, Family>) {
         for (name, before) in std::mem::take(&mut self.seen) {
             let now = families.get(name);
             for (labels, point) in &before.points {
@@ -40,9 +40,9 @@ impl Departed {
             }
         }
         for (name, family) in families {
-            if family.definition.volume().is_some() && family.definition.kind.only_grows() {
+            if family.definition.volume().is_some() && family.definition.kind.is_monotonic() {
                 self.seen.insert(name, family.clone());
-                family.departed = self.sums.get(name).cloned().unwrap_or_default();
+                family.removed_volumes = self.sums.get(name).cloned().unwrap_or_default();
             }
         }
     }

@@ -110,7 +110,7 @@ impl Measure for Counter {
     }
 
     fn reading(reading: u64) -> Data {
-        Data::Whole(i64::try_from(reading).unwrap_or(i64::MAX))
+        Data::Integer(i64::try_from(reading).unwrap_or(i64::MAX))
     }
 }
 
@@ -135,11 +135,11 @@ impl Measure for TimeCounter {
     }
 
     fn read(cells: &[AtomicU64]) -> Data {
-        Data::Real(cells[0].load(Relaxed) as f64 / NANOSECONDS)
+        Data::Float(cells[0].load(Relaxed) as f64 / NANOSECONDS)
     }
 
     fn reading(reading: Duration) -> Data {
-        Data::Real(reading.as_secs_f64())
+        Data::Float(reading.as_secs_f64())
     }
 }
 
@@ -165,11 +165,11 @@ impl Measure for UpDownCounter {
     }
 
     fn read(cells: &[AtomicU64]) -> Data {
-        Data::Whole(cells[0].load(Relaxed).cast_signed())
+        Data::Integer(cells[0].load(Relaxed).cast_signed())
     }
 
     fn reading(reading: i64) -> Data {
-        Data::Whole(reading)
+        Data::Integer(reading)
     }
 }
 
@@ -194,11 +194,11 @@ impl Measure for Gauge {
     }
 
     fn read(cells: &[AtomicU64]) -> Data {
-        Data::Real(f64::from_bits(cells[0].load(Relaxed)))
+        Data::Float(f64::from_bits(cells[0].load(Relaxed)))
     }
 
     fn reading(reading: f64) -> Data {
-        Data::Real(reading)
+        Data::Float(reading)
     }
 }
 

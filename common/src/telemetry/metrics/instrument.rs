@@ -23,7 +23,7 @@ pub enum Kind {
 
 impl Kind {
     /// Returns whether the kind is monotonic, so that a decrease means a reset.
-    pub(super) const fn only_grows(self) -> bool {
+    pub(super) const fn is_monotonic(self) -> bool {
         match self {
             Self::Counter | Self::Histogram => true,
             Self::UpDownCounter | Self::Gauge => false,

@@ -48,6 +48,6 @@ pub fn observe(read: impl Fn(&mut Readings<'_>) + Send + Sync + 'static) -> Obse
 
 impl Drop for Observer {
     fn drop(&mut self) {
-        REGISTRY.forget(self.0);
+        REGISTRY.unregister(self.0);
     }
 }

@@ -18,7 +18,7 @@ pub enum Format {
 
 impl Format {
     /// Returns the format that an `Accept` header asks for.
-    pub fn accepted(accept: &str) -> Self {
+    pub fn from_accept_header(accept: &str) -> Self {
         if accept.contains("application/openmetrics-text") { Self::OpenMetrics } else { Self::Text }
     }
 
@@ -90,12 +90,12 @@ fn write_family(text: &mut String, family: &Family, format: Format) -> fmt::Resu
     text.push('\n');
     for (labels, point) in &family.points {
         let (bounds, counts, sum) = match &point.data {
-            Data::Whole(value) => {
+            Data::Integer(value) => {
                 sample(text, &format!("{name}{total}"), (family, labels), None, value)?;
                 continue;
             }
-            Data::Real(value) => {
-                sample(text, &format!("{name}{total}"), (family, labels), None, &real(*value))?;
+            Data::Float(value) => {
+                sample(text, &format!("{name}{total}"), (family, labels), None, &format_float(*value))?;
                 continue;
             }
             Data::Buckets { bounds, counts, sum } => (bounds, counts, sum),
@@ -110,7 +110,7 @@ fn write_family(text: &mut String, family: &Family, format: Format) -> fmt::Resu
             };
             sample(text, &format!("{name}_bucket"), (family, labels), Some(&bound), &below)?;
         }
-        sample(text, &format!("{name}_sum"), (family, labels), None, &real(*sum))?;
+        sample(text, &format!("{name}_sum"), (family, labels), None, &format_float(*sum))?;
         sample(text, &format!("{name}_count"), (family, labels), None, &below)?;
     }
     Ok(())
@@ -172,7 +172,7 @@ fn escape(text: &mut String, value: &str) -> fmt::Result {
 }
 
 /// Formats a float, with the Prometheus spelling of infinities.
-fn real(value: f64) -> String {
+fn format_float(value: f64) -> String {
     match value {
         f64::INFINITY => "+Inf".to_owned(),
         f64::NEG_INFINITY => "-Inf".to_owned(),

@@ -16,7 +16,7 @@ use super::{Data, Family, Kind, Labels, Point, Snapshot};
 type Series<'a> = (&'a Labels, &'a Point);
 
 /// Maximum data points per message. A histogram point is about 300 bytes, and collectors accept 4 MiB.
-const MOST_POINTS: usize = 4_000;
+const MAX_POINTS: usize = 4_000;
 
 /// Returns all series in as many messages as needed, each with its number of data points.
 pub fn messages(snapshot: &Snapshot, resource: &[(String, String)]) -> Vec<(usize, ResourceMetrics)> {
@@ -25,8 +25,8 @@ pub fn messages(snapshot: &Snapshot, resource: &[(String, String)]) -> Vec<(usiz
     let mut count = 0;
     for family in snapshot.families() {
         let points = family.points.iter().collect::<Vec<_>>();
-        for points in points.chunks(MOST_POINTS) {
-            if count + points.len() > MOST_POINTS {
+        for points in points.chunks(MAX_POINTS) {
+            if count + points.len() > MAX_POINTS {
                 messages.push((count, message(std::mem::take(&mut metrics), resource)));
                 count = 0;
             }
@@ -80,8 +80,8 @@ fn metric(family: &Family, points: &[Series<'_>], at: SystemTime) -> Metric {
 fn numbers(family: &Family, points: &[Series<'_>], at: SystemTime) -> Vec<NumberDataPoint> {
     let points = points.iter().filter_map(|(labels, point)| {
         let value = match point.data {
-            Data::Whole(value) => number_data_point::Value::AsInt(value),
-            Data::Real(value) => number_data_point::Value::AsDouble(value),
+            Data::Integer(value) => number_data_point::Value::AsInt(value),
+            Data::Float(value) => number_data_point::Value::AsDouble(value),
             Data::Buckets { .. } => return None,
         };
         Some(NumberDataPoint {

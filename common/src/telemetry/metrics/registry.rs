@@ -17,7 +17,7 @@ use std::{
 
 use super::{
     Data, Definition, Instrument, Kind, Measure, Readings,
-    departed::Departed,
+    departed::RemovedVolumes,
     handle::Cells,
     snapshot::{Labels, Point, Snapshot, insert},
 };
@@ -29,15 +29,15 @@ pub static REGISTRY: Registry = Registry::new();
 /// the network. All further ones share one overflow series.
 const MAX_SHARED: usize = 1_000;
 /// The value of every attribute of the overflow series.
-const BEYOND: &str = "_OTHER";
+const OVERFLOW_LABEL: &str = "_OTHER";
 /// Metrics may never be read, so unused series are also removed whenever the list doubles, starting at this length.
-const FIRST_SWEEP: usize = 1_024;
+const FIRST_GC_AT: usize = 1_024;
 
 /// A set of metric series and observers.
 pub struct Registry {
     inner: Mutex<Inner>,
     /// Locked for the duration of a snapshot, which serialises snapshots.
-    departed: Mutex<Departed>,
+    removed_volumes: Mutex<RemovedVolumes>,
     shared: RwLock<BTreeMap<&'static str, HashMap<Labels, Cells>>>,
 }
 
@@ -49,7 +49,7 @@ type Read = Arc<dyn Fn(&mut Readings<'_>) + Send + Sync>;
 
 struct Inner {
     series: Vec<Series>,
-    sweep_at: usize,
+    gc_at: usize,
     observers: BTreeMap<ObserverId, (SystemTime, Read)>,
     next_observer: u64,
 }
@@ -67,8 +67,12 @@ impl Registry {
     /// Creates an empty registry.
     #[expect(clippy::new_without_default, reason = "only the global registry and tests create one")]
     pub const fn new() -> Self {
-        let inner = Inner { series: Vec::new(), sweep_at: FIRST_SWEEP, observers: BTreeMap::new(), next_observer: 0 };
-        Self { inner: Mutex::new(inner), departed: Mutex::new(Departed::new()), shared: RwLock::new(BTreeMap::new()) }
+        let inner = Inner { series: Vec::new(), gc_at: FIRST_GC_AT, observers: BTreeMap::new(), next_observer: 0 };
+        Self {
+            inner: Mutex::new(inner),
+            removed_volumes: Mutex::new(RemovedVolumes::new()),
+            shared: RwLock::new(BTreeMap::new()),
+        }
     }
 
     /// See [`Instrument::series`].
@@ -96,7 +100,7 @@ impl Registry {
         let mut all = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         let of_instrument = all.entry(definition.name).or_default();
         let full = of_instrument.len() >= MAX_SHARED && !of_instrument.contains_key(&wanted);
-        let wanted = if full { labels([&BEYOND as &dyn fmt::Display; N]) } else { wanted };
+        let wanted = if full { labels([&OVERFLOW_LABEL as &dyn fmt::Display; N]) } else { wanted };
         let cells = of_instrument.entry(wanted).or_insert_with_key(|wanted| self.add::<T>(definition, wanted.clone()));
         T::on(Arc::clone(cells))
     }
@@ -111,7 +115,7 @@ impl Registry {
     }
 
     /// Unregisters an observer.
-    pub(super) fn forget(&self, observer: ObserverId) {
+    pub(super) fn unregister(&self, observer: ObserverId) {
         // Drop the callback outside the lock: its captures may own handles and observers.
         let gone = self.inner().observers.remove(&observer);
         drop(gone);
@@ -119,10 +123,10 @@ impl Registry {
 
     /// Reads the current values of all series.
     pub fn snapshot(&self) -> Snapshot {
-        let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut departed = self.removed_volumes.lock().unwrap_or_else(PoisonError::into_inner);
         let (series, observers) = {
             let mut inner = self.inner();
-            let last_seen = inner.sweep();
+            let last_seen = inner.gc();
             let series = inner.series.iter().cloned().chain(last_seen).collect::<Vec<_>>();
             (series, inner.observers.values().cloned().collect::<Vec<_>>())
         };
@@ -133,7 +137,7 @@ impl Registry {
         for (began, read) in observers {
             read(&mut Readings { families: &mut families, began });
         }
-        departed.look(&mut families);
+        departed.update(&mut families);
         Snapshot { at: SystemTime::now(), families }
     }
 
@@ -141,9 +145,9 @@ impl Registry {
         let cells: Cells = (0..T::CELLS).map(|_| AtomicU64::new(0)).collect();
         let series = Series { definition, labels, began: SystemTime::now(), cells: Arc::clone(&cells), read: T::read };
         let mut inner = self.inner();
-        if inner.series.len() >= inner.sweep_at {
-            inner.sweep();
-            inner.sweep_at = (2 * inner.series.len()).max(FIRST_SWEEP);
+        if inner.series.len() >= inner.gc_at {
+            inner.gc();
+            inner.gc_at = (2 * inner.series.len()).max(FIRST_GC_AT);
         }
         inner.series.push(series);
         cells
@@ -157,7 +161,7 @@ impl Registry {
 impl Inner {
     /// Removes the series that have no handle, adding their counts to a series with the same attributes. Returns those
     /// without such a series, so that they can be read one last time.
-    fn sweep(&mut self) -> Vec<Series> {
+    fn gc(&mut self) -> Vec<Series> {
         let mut gone = Vec::new();
         for mut series in std::mem::take(&mut self.series) {
             let kept = Arc::get_mut(&mut series.cells).is_none();

@@ -35,7 +35,7 @@ pub struct Family {
     /// The series, by their attribute values.
     pub points: BTreeMap<Labels, Point>,
     /// The retained counts of removed volumes, without the attribute [`VOLUME`].
-    pub(super) departed: BTreeMap<Labels, Point>,
+    pub(super) removed_volumes: BTreeMap<Labels, Point>,
     /// Whether the attribute [`VOLUME`] was dropped because there are too many volumes.
     without_volumes: bool,
 }
@@ -83,15 +83,15 @@ impl Family {
         names.copied().zip(labels.iter().map(AsRef::as_ref))
     }
 
-    fn bound_volumes(&mut self, most: usize) {
+    fn bound_volumes(&mut self, max: usize) {
         let Some(at) = self.definition.volume() else { return };
         let volumes = self.points.keys().map(|labels| &labels[at]).collect::<std::collections::BTreeSet<_>>();
-        if volumes.len() <= most {
+        if volumes.len() <= max {
             return;
         }
         self.without_volumes = true;
         // Gauges cannot be summed over volumes, so they are dropped.
-        let all = std::mem::replace(&mut self.points, std::mem::take(&mut self.departed));
+        let all = std::mem::replace(&mut self.points, std::mem::take(&mut self.removed_volumes));
         for (labels, point) in all.into_iter().filter(|_| self.definition.kind != Kind::Gauge) {
             if let Some(labels) = self.definition.without_volume(&labels) {
                 add(&mut self.points, self.definition.kind, labels, point);
@@ -107,8 +107,8 @@ pub(super) fn insert(
     labels: Labels,
     point: Point,
 ) {
-    let (points, departed) = (BTreeMap::new(), BTreeMap::new());
-    let new = || Family { definition, points, departed, without_volumes: false };
+    let (points, removed_volumes) = (BTreeMap::new(), BTreeMap::new());
+    let new = || Family { definition, points, removed_volumes, without_volumes: false };
     add(&mut families.entry(definition.name).or_insert_with(new).points, definition.kind, labels, point);
 }
 

@@ -27,9 +27,9 @@ crate::instruments! {
     WHOLE: Gauge = "pflex.test.whole", "1", [VOLUME];
 }
 
-fn whole(snapshot: &Snapshot, name: &str, labels: &[&str]) -> Option<i64> {
+fn integer(snapshot: &Snapshot, name: &str, labels: &[&str]) -> Option<i64> {
     match snapshot.value(name, labels)? {
-        Data::Whole(value) => Some(*value),
+        Data::Integer(value) => Some(*value),
         other => panic!("{name} is {other:?}"),
     }
 }
@@ -41,7 +41,7 @@ fn equal_series_of_several_owners_are_one_whose_sum_never_shrinks() {
     first.add(3);
     second.clone().increment();
     registry.series(&REFUSED, [&"late"]).add(5);
-    let refused = |reason| whole(&registry.snapshot(), "pflex.test.refused", &[reason]);
+    let refused = |reason| integer(&registry.snapshot(), "pflex.test.refused", &[reason]);
     assert_eq!((refused("full"), refused("late")), (Some(4), None), "a series without owner is seen once, and was");
     drop(first);
     assert_eq!(refused("full"), Some(4), "the other owner inherits");
@@ -51,7 +51,7 @@ fn equal_series_of_several_owners_are_one_whose_sum_never_shrinks() {
 }
 
 #[test]
-fn gone_series_are_forgotten_though_nobody_reads() {
+fn dropped_series_are_removed_without_a_reader() {
     let registry = Registry::new();
     for number in 0..100_000_u32 {
         registry.series(&REFUSED, [&number]).increment();
@@ -69,13 +69,13 @@ fn shared_series_stay_and_have_a_bound() {
         registry.shared(&REFUSED, [&1]).increment();
     }
     let snapshot = registry.snapshot();
-    assert_eq!(whole(&snapshot, "pflex.test.refused", &["1"]), Some(5_001));
-    assert_eq!(whole(&snapshot, "pflex.test.refused", &["_OTHER"]), Some(4_000));
+    assert_eq!(integer(&snapshot, "pflex.test.refused", &["1"]), Some(5_001));
+    assert_eq!(integer(&snapshot, "pflex.test.refused", &["_OTHER"]), Some(4_000));
     assert_eq!(snapshot.families().next().unwrap().points.len(), 1_001);
 }
 
 #[test]
-fn observers_are_asked_at_each_look_until_they_are_dropped() {
+fn observers_run_at_each_snapshot_until_they_are_dropped() {
     let registry = Registry::new();
     let counted = Arc::new(crate::histogram::Histogram::default());
     let observed = Arc::clone(&counted);
@@ -87,17 +87,17 @@ fn observers_are_asked_at_each_look_until_they_are_dropped() {
     counted.record(Duration::from_micros(70));
     counted.record(Duration::from_secs(100));
     let snapshot = registry.snapshot();
-    assert_eq!(whole(&snapshot, "pflex.test.connections", &[]), Some(3));
+    assert_eq!(integer(&snapshot, "pflex.test.connections", &[]), Some(3));
     let Some(Data::Buckets { counts, sum, .. }) = snapshot.value("pflex.test.request.duration", &["read"]) else {
         panic!("no histogram in {snapshot:?}")
     };
     assert_eq!((counts[1], counts[17], counts.iter().sum::<u64>(), *sum), (1, 1, 2, 100.000_07));
-    registry.forget(id);
+    registry.unregister(id);
     assert_eq!(registry.snapshot().families().count(), 0);
 }
 
 #[test]
-fn a_value_is_counted_up_to_and_with_the_bound_of_its_range() {
+fn bucket_bounds_are_inclusive() {
     let registry = Registry::new();
     let (took, batch) = (registry.series(&TOOK, [&"read"]), registry.series(&BATCH, []));
     for us in [0, 50, 51, 10_000_000, 10_000_001] {
@@ -120,12 +120,12 @@ fn too_many_volumes_are_added_up_unless_they_are_asked_for() {
         (0..count).map(|volume| (registry.series(&READ, [&volume, &1]), registry.series(&WHOLE, [&volume])))
     };
     let few = handles(1_000).inspect(|(read, _)| read.add(2)).collect::<Vec<_>>();
-    assert_eq!(whole(&registry.snapshot().bounded(false), "pflex.test.read", &["7", "1"]), Some(2));
+    assert_eq!(integer(&registry.snapshot().bounded(false), "pflex.test.read", &["7", "1"]), Some(2));
     let one_more = registry.series(&READ, [&"x", &1]);
     one_more.add(7);
-    assert_eq!(whole(&registry.snapshot().bounded(true), "pflex.test.read", &["7", "1"]), Some(2));
+    assert_eq!(integer(&registry.snapshot().bounded(true), "pflex.test.read", &["7", "1"]), Some(2));
     let bounded = registry.snapshot().bounded(false);
-    assert_eq!(whole(&bounded, "pflex.test.read", &["1"]), Some(2_007));
+    assert_eq!(integer(&bounded, "pflex.test.read", &["1"]), Some(2_007));
     let text = openmetrics::render(&bounded, &[], Format::Text);
     assert!(text.contains("\npflex_test_read_bytes_total{pflex_device_id=\"1\"} 2007\n"), "{text}");
     drop(few);
@@ -146,7 +146,7 @@ fn the_sum_over_all_volumes_never_shrinks() {
     }));
     let sums = || {
         let bounded = registry.snapshot().bounded(false);
-        (whole(&bounded, "pflex.test.read", &["1"]), whole(&bounded, "pflex.test.active", &[]))
+        (integer(&bounded, "pflex.test.read", &["1"]), integer(&bounded, "pflex.test.active", &[]))
     };
     let change = |volume, read: Option<u64>| {
         let mut volumes = volumes.lock().unwrap();
@@ -163,7 +163,7 @@ fn the_sum_over_all_volumes_never_shrinks() {
     assert_eq!(sums(), (Some(2_205), Some(1_100)), "mapped again, it counts from zero");
     change(8, Some(1));
     assert_eq!(sums(), (Some(2_206), Some(1_100)), "as between two looks");
-    assert_eq!(whole(&registry.snapshot(), "pflex.test.read", &["8", "1"]), Some(1), "by itself it is what it is");
+    assert_eq!(integer(&registry.snapshot(), "pflex.test.read", &["8", "1"]), Some(1), "by itself it is what it is");
     volumes.lock().unwrap().retain(|volume, _| *volume < 900);
     assert_eq!(sums(), (None, None), "few are shown one by one");
     (900..1_100).for_each(|volume| change(volume, Some(0)));
@@ -171,7 +171,7 @@ fn the_sum_over_all_volumes_never_shrinks() {
 }
 
 #[test]
-fn both_texts_are_what_their_formats_say() {
+fn both_exposition_formats_follow_their_specifications() {
     let registry = Registry::new();
     let refused = registry.series(&REFUSED, [&"a \"b\"\\\n"]);
     let (waited, full, took) =

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tonic::codegen::http::StatusCode;
 
-use super::Answer;
+use super::PageResponse;
 use crate::telemetry::resource;
 
 /// The result of a health request.
@@ -41,17 +41,17 @@ impl Health {
     }
 
     /// Returns whether all checks pass.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.checks.iter().all(|check| check.well)
     }
 
     /// Returns the JSON response, with status 200 or 503 for load balancers and orchestrators.
-    pub(super) fn answer(&self) -> Answer {
+    pub(super) fn response(&self) -> PageResponse {
         let (word, status) =
-            if self.is_well() { ("well", StatusCode::OK) } else { ("not well", StatusCode::SERVICE_UNAVAILABLE) };
+            if self.is_healthy() { ("well", StatusCode::OK) } else { ("not well", StatusCode::SERVICE_UNAVAILABLE) };
         let process = resource::attributes().into_iter().map(|(name, value)| (name, value.into())).collect();
         let body = serde_json::to_string(&Body { status: word, process, checks: &self.checks });
         let body = body.expect("strings and booleans serialize as JSON") + "\n";
-        Answer { status, content_type: "application/json", body }
+        PageResponse { status, content_type: "application/json", body }
     }
 }

@@ -25,20 +25,20 @@ use super::{
     resource, settings,
 };
 pub use health::{Check, Health};
-use request::{Page, Refusal, Request};
+use request::{HttpRejection, Page, Request};
 
 /// Maximum number of concurrent `/metrics` requests.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_SCRAPES: usize = 16;
 /// Timeout for receiving a request and sending its response. Scrapers give up after 10 s.
-const TIME: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes drained from a request that was refused before it arrived in full, so that the client can read the response.
-const LEFT_OVER: u64 = 64 << 10;
+const MAX_DRAIN_BYTES: u64 = 64 << 10;
 
 /// The HTTP pages of a port. Clones share their state.
 #[derive(Clone)]
 pub struct Pages {
     health: Arc<dyn Fn() -> Health + Send + Sync>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Pages {
@@ -49,7 +49,7 @@ impl fmt::Debug for Pages {
 
 /// An HTTP response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Answer {
+pub struct PageResponse {
     /// The status code.
     pub status: StatusCode,
     /// The `Content-Type` of the body.
@@ -61,27 +61,27 @@ pub struct Answer {
 impl Pages {
     /// Creates the pages. `health` is called for each health request and must not block.
     pub fn new(health: impl Fn() -> Health + Send + Sync + 'static) -> Self {
-        Self { health: Arc::new(health), places: Arc::new(Semaphore::new(AT_ONCE)) }
+        Self { health: Arc::new(health), slots: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)) }
     }
 
     /// Returns the response to `/health`, for a port that has its own HTTP server.
-    pub fn health(&self) -> Answer {
-        (self.health)().answer()
+    pub fn health(&self) -> PageResponse {
+        (self.health)().response()
     }
 
     /// Returns the response to `/metrics`, for a port that has its own HTTP server. `accept` is the request's `Accept`
     /// header.
-    pub async fn metrics(&self, accept: &str) -> Answer {
-        self.measured(Format::accepted(accept)).await
+    pub async fn metrics(&self, accept: &str) -> PageResponse {
+        self.render_metrics(Format::from_accept_header(accept)).await
     }
 
-    async fn measured(&self, format: Format) -> Answer {
-        let Ok(_place) = self.places.try_acquire() else {
+    async fn render_metrics(&self, format: Format) -> PageResponse {
+        let Ok(_place) = self.slots.try_acquire() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests");
         };
         // Rendering many series takes a while, and must not block the port's other requests.
         match tokio::task::spawn_blocking(move || metrics(format)).await {
-            Ok(body) => Answer { status: StatusCode::OK, content_type: format.content_type(), body },
+            Ok(body) => PageResponse { status: StatusCode::OK, content_type: format.content_type(), body },
             Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         }
     }
@@ -89,10 +89,10 @@ impl Pages {
     /// Serves one request, whose first bytes (`begun`) were already read, and closes the connection.
     pub(crate) async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Unpin, begun: Vec<u8>) {
         // A client that is too slow or has disconnected gets no response.
-        drop(tokio::time::timeout(TIME, self.answer(stream, begun)).await);
+        drop(tokio::time::timeout(REQUEST_TIMEOUT, self.respond(stream, begun)).await);
     }
 
-    async fn answer(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin, mut head: Vec<u8>) -> std::io::Result<()> {
+    async fn respond(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin, mut head: Vec<u8>) -> std::io::Result<()> {
         let request = loop {
             match request::parse(&head) {
                 Ok(Some(request)) => break Ok(request),
@@ -103,11 +103,11 @@ impl Pages {
         };
         let without_body = head.starts_with(b"HEAD ");
         let answer = match request {
-            Err(refusal) => refused(refusal),
+            Err(refusal) => rejection_response(refusal),
             Ok(Request { page: Page::Health, .. }) => self.health(),
-            Ok(Request { page: Page::Metrics, format }) => self.measured(format).await,
+            Ok(Request { page: Page::Metrics, format }) => self.render_metrics(format).await,
         };
-        let Answer { status, content_type, body } = answer;
+        let PageResponse { status, content_type, body } = answer;
         let length = body.len();
         let allow = if status == StatusCode::METHOD_NOT_ALLOWED { "Allow: GET\r\n" } else { "" };
         let mut reply = format!(
@@ -120,7 +120,7 @@ impl Pages {
         stream.write_all(reply.as_bytes()).await?;
         stream.shutdown().await?;
         // Closing with unread bytes would reset the connection and discard the response.
-        tokio::io::copy(&mut stream.take(LEFT_OVER), &mut tokio::io::sink()).await?;
+        tokio::io::copy(&mut stream.take(MAX_DRAIN_BYTES), &mut tokio::io::sink()).await?;
         Ok(())
     }
 }
@@ -130,17 +130,19 @@ fn metrics(format: Format) -> String {
     openmetrics::render(&snapshot, &resource::attributes(), format)
 }
 
-fn plain(status: StatusCode, text: &str) -> Answer {
-    Answer { status, content_type: "text/plain; charset=utf-8", body: format!("{text}\n") }
+fn plain(status: StatusCode, text: &str) -> PageResponse {
+    PageResponse { status, content_type: "text/plain; charset=utf-8", body: format!("{text}\n") }
 }
 
-fn refused(refusal: Refusal) -> Answer {
+fn rejection_response(refusal: HttpRejection) -> PageResponse {
     match refusal {
-        Refusal::Unreadable => plain(StatusCode::BAD_REQUEST, "malformed HTTP request; gRPC needs HTTP/2"),
-        Refusal::TooLong => plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers are too large"),
-        Refusal::NoSuchPage => {
+        HttpRejection::Malformed => plain(StatusCode::BAD_REQUEST, "malformed HTTP request; gRPC needs HTTP/2"),
+        HttpRejection::TooLong => {
+            plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers are too large")
+        }
+        HttpRejection::NoSuchPage => {
             plain(StatusCode::NOT_FOUND, "not found; this port serves /metrics, /health, and gRPC over HTTP/2")
         }
-        Refusal::NotGet => plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed"),
+        HttpRejection::NotGet => plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed"),
     }
 }

@@ -3,9 +3,9 @@
 use crate::telemetry::metrics::openmetrics::Format;
 
 /// Maximum size of a request head. Proxies and browsers send 1 to 2 KB.
-const MOST_BYTES: usize = 8 << 10;
+const MAX_HEAD_BYTES: usize = 8 << 10;
 /// Maximum number of headers.
-const MOST_HEADERS: usize = 64;
+const MAX_HEADERS: usize = 64;
 
 /// A page that can be requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,33 +24,33 @@ pub(super) struct Request {
 
 /// Why a request is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Refusal {
-    Unreadable,
+pub(super) enum HttpRejection {
+    Malformed,
     TooLong,
     NoSuchPage,
     NotGet,
 }
 
 /// Parses a request head. Returns `None` if it is still incomplete.
-pub(super) fn parse(head: &[u8]) -> Result<Option<Request>, Refusal> {
-    let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
+pub(super) fn parse(head: &[u8]) -> Result<Option<Request>, HttpRejection> {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(head) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) if head.len() < MOST_BYTES => return Ok(None),
-        Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => return Err(Refusal::TooLong),
-        Err(_) => return Err(Refusal::Unreadable),
+        Ok(httparse::Status::Partial) if head.len() < MAX_HEAD_BYTES => return Ok(None),
+        Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => return Err(HttpRejection::TooLong),
+        Err(_) => return Err(HttpRejection::Malformed),
     }
     let page = match path(request.path.unwrap_or_default()) {
         "/metrics" => Page::Metrics,
         "/health" => Page::Health,
-        _ => return Err(Refusal::NoSuchPage),
+        _ => return Err(HttpRejection::NoSuchPage),
     };
     if request.method != Some("GET") {
-        return Err(Refusal::NotGet);
+        return Err(HttpRejection::NotGet);
     }
     let accept = request.headers.iter().filter(|header| header.name.eq_ignore_ascii_case("accept"));
-    let open = accept.filter_map(|header| std::str::from_utf8(header.value).ok()).map(Format::accepted);
+    let open = accept.filter_map(|header| std::str::from_utf8(header.value).ok()).map(Format::from_accept_header);
     let format = open.into_iter().find(|format| *format == Format::OpenMetrics).unwrap_or(Format::Text);
     Ok(Some(Request { page, format }))
 }
@@ -68,7 +68,7 @@ fn path(target: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn parsed(head: &str) -> Result<Option<Request>, Refusal> {
+    fn parsed(head: &str) -> Result<Option<Request>, HttpRejection> {
         parse(head.as_bytes())
     }
 
@@ -86,16 +86,16 @@ mod tests {
 
     #[test]
     fn everything_else_is_refused_by_name() {
-        assert_eq!(parsed("POST /metrics HTTP/1.1\r\n\r\n"), Err(Refusal::NotGet));
+        assert_eq!(parsed("POST /metrics HTTP/1.1\r\n\r\n"), Err(HttpRejection::NotGet));
         for path in ["/", "/metrics/", "*", "http://h"] {
-            assert_eq!(parsed(&format!("GET {path} HTTP/1.1\r\n\r\n")), Err(Refusal::NoSuchPage), "{path}");
+            assert_eq!(parsed(&format!("GET {path} HTTP/1.1\r\n\r\n")), Err(HttpRejection::NoSuchPage), "{path}");
         }
         for nonsense in ["\u{16}\u{3}\u{1}", "GET /metrics\r\n\r\n", "GET /metrics HTTP/1.1\r\nno header\r\n\r\n"] {
-            assert_eq!(parsed(nonsense), Err(Refusal::Unreadable), "{nonsense:?}");
+            assert_eq!(parsed(nonsense), Err(HttpRejection::Malformed), "{nonsense:?}");
         }
-        let long = format!("GET /metrics HTTP/1.1\r\na: {}", "x".repeat(MOST_BYTES));
-        assert_eq!(parsed(&long), Err(Refusal::TooLong));
-        let many = format!("GET /metrics HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(MOST_HEADERS + 1));
-        assert_eq!(parsed(&many), Err(Refusal::TooLong));
+        let long = format!("GET /metrics HTTP/1.1\r\na: {}", "x".repeat(MAX_HEAD_BYTES));
+        assert_eq!(parsed(&long), Err(HttpRejection::TooLong));
+        let many = format!("GET /metrics HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(MAX_HEADERS + 1));
+        assert_eq!(parsed(&many), Err(HttpRejection::TooLong));
     }
 }

@@ -4,9 +4,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::codegen::tokio_stream::Stream;
 
 use super::*;
-use crate::net::{ConnectionLimits, Guarded, TlsContext, incoming, incoming_within};
+use crate::net::{AcceptedConnection, ConnectionLimits, TlsContext, incoming, incoming_with_limits};
 
-static WELL: AtomicBool = AtomicBool::new(true);
+static HEALTHY: AtomicBool = AtomicBool::new(true);
 
 async fn listening() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -15,13 +15,13 @@ async fn listening() -> (TcpListener, SocketAddr) {
 }
 
 fn pages() -> Pages {
-    Pages::new(|| Health::default().check("disk", WELL.load(Relaxed), "as good as \"new\""))
+    Pages::new(|| Health::default().check("disk", HEALTHY.load(Relaxed), "as good as \"new\""))
 }
 
 /// Starts a port that serves pages. Returns its address and a receiver of its HTTP/2 connections.
-async fn port(limits: ConnectionLimits) -> (SocketAddr, tokio::sync::mpsc::Receiver<Guarded>) {
+async fn port(limits: ConnectionLimits) -> (SocketAddr, tokio::sync::mpsc::Receiver<AcceptedConnection>) {
     let (listener, address) = listening().await;
-    let mut incoming = incoming_within(listener, limits, &TlsContext::plaintext()).with_pages(pages());
+    let mut incoming = incoming_with_limits(listener, limits, &TlsContext::plaintext()).with_pages(pages());
     let (sender, receiver) = tokio::sync::mpsc::channel(9);
     tokio::spawn(async move {
         while let Some(Ok(guarded)) = poll_fn(|context| Pin::new(&mut incoming).poll_next(context)).await {
@@ -45,7 +45,7 @@ async fn try_to_ask(address: SocketAddr, request: &str) -> std::io::Result<Strin
 
 #[tokio::test]
 async fn http_gets_pages_and_http2_gets_through_untouched() {
-    let (address, mut spoken) = port(ConnectionLimits::of(9)).await;
+    let (address, mut spoken) = port(ConnectionLimits::new(9)).await;
     let answer = ask(address, "GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n").await;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200 OK\r\nContent-Type: application/openmetrics-text; version=1.0.0"), "{head}");
@@ -64,12 +64,12 @@ async fn http_gets_pages_and_http2_gets_through_untouched() {
 }
 
 #[tokio::test]
-async fn health_says_what_is_the_matter() {
-    let (address, _spoken) = port(ConnectionLimits::of(9)).await;
+async fn health_names_the_failing_check() {
+    let (address, _spoken) = port(ConnectionLimits::new(9)).await;
     let get = "GET /health HTTP/1.1\r\n\r\n";
     let well = ask(address, get).await;
     assert!(well.starts_with("HTTP/1.1 200 OK\r\n") && well.contains("\"status\":\"well\""), "{well}");
-    WELL.store(false, Relaxed);
+    HEALTHY.store(false, Relaxed);
     let ill = ask(address, get).await;
     assert!(ill.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{ill}");
     let body: serde_json::Value = serde_json::from_str(ill.split_once("\r\n\r\n").unwrap().1).unwrap();
@@ -77,8 +77,8 @@ async fn health_says_what_is_the_matter() {
 }
 
 #[tokio::test]
-async fn what_there_is_not_is_refused_and_the_answer_arrives_before_the_end() {
-    let (address, _spoken) = port(ConnectionLimits::of(9)).await;
+async fn bad_requests_get_their_response_before_the_connection_closes() {
+    let (address, _spoken) = port(ConnectionLimits::new(9)).await;
     let long = format!("POST /metrics HTTP/1.1\r\nContent-Length: 50000\r\n\r\n{}", "x".repeat(50_000));
     for (request, status) in [
         ("GET /console HTTP/1.1\r\n\r\n", "404 Not Found"),
@@ -94,8 +94,9 @@ async fn what_there_is_not_is_refused_and_the_answer_arrives_before_the_end() {
 }
 
 #[tokio::test]
-async fn readers_of_pages_hold_places_only_while_they_are_answered() {
-    let (address, _spoken) = port(ConnectionLimits { connections: 1, greeting: Duration::from_millis(50) }).await;
+async fn page_requests_hold_slots_only_until_answered() {
+    let (address, _spoken) =
+        port(ConnectionLimits { connections: 1, handshake_timeout: Duration::from_millis(50) }).await;
     // A client that sends nothing is disconnected.
     let mut silent = TcpStream::connect(address).await.unwrap();
     assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0);
@@ -106,7 +107,7 @@ async fn readers_of_pages_hold_places_only_while_they_are_answered() {
 }
 
 #[tokio::test]
-async fn without_pages_everybody_is_the_servers() {
+async fn without_pages_every_connection_goes_to_the_grpc_server() {
     let (listener, address) = listening().await;
     let mut incoming = incoming(listener, &TlsContext::plaintext());
     let mut client = TcpStream::connect(address).await.unwrap();

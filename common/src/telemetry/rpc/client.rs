@@ -7,22 +7,22 @@ use tonic::{
     codegen::{BoxFuture, Service, http},
 };
 
-use super::{CALLED, attributes, context, method, of, status};
-use crate::telemetry::trace::{Context, Kind, Started};
+use super::{CALLED, attributes, context, duration_series, method, status};
+use crate::telemetry::trace::{ActiveSpan, Context, Kind};
 
 /// A channel that measures its calls and propagates the trace context: the one in the call's metadata, or else the
 /// current task's.
 #[derive(Clone, Debug)]
-pub struct Calling<S>(S);
+pub struct InstrumentedChannel<S>(S);
 
-impl<S> Calling<S> {
+impl<S> InstrumentedChannel<S> {
     /// Wraps `channel`.
     pub const fn new(channel: S) -> Self {
         Self(channel)
     }
 }
 
-impl<S, B, R> Service<http::Request<B>> for Calling<S>
+impl<S, B, R> Service<http::Request<B>> for InstrumentedChannel<S>
 where
     S: Service<http::Request<B>, Response = http::Response<R>>,
     S::Future: Send + 'static,
@@ -37,7 +37,7 @@ where
 
     fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
         let parent = context(request.headers()).or_else(Context::current);
-        let span = Started::within_or_first(parent, Kind::Client);
+        let span = ActiveSpan::child_or_root(parent, Kind::Client);
         let header = http::HeaderValue::try_from(span.context().to_string()).expect("digits and dashes are ASCII");
         request.headers_mut().insert(Context::HEADER, header);
         let method = method(request.uri().path()).to_owned();
@@ -46,7 +46,7 @@ where
             let answer = answer.await;
             let unreached = || (Code::Unavailable, "the server is unreachable".to_owned());
             let (code, says) = answer.as_ref().map_or_else(|_| unreached(), |answer| status(answer.headers()));
-            of(&CALLED, &method, code).record(span.elapsed());
+            duration_series(&CALLED, &method, code).record(span.elapsed());
             let failure = (code != Code::Ok).then_some(says);
             span.end(failure, || (method.clone(), attributes(&method, code)));
             answer

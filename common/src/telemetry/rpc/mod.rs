@@ -1,6 +1,6 @@
 //! Instruments gRPC calls on both sides with their duration, status code and span.
 //!
-//! A server uses [`ServerLayer`] and a client [`Calling`]; the trace context travels between them in the metadata. A
+//! A server uses [`ServerLayer`] and a client [`InstrumentedChannel`]; the trace context travels between them in the metadata. A
 //! call is timed until its response begins, so for a stream the metric is the time to open it.
 
 mod client;
@@ -11,8 +11,8 @@ use tonic::{
     codegen::http::{HeaderMap, HeaderValue},
 };
 
-pub use client::Calling;
-pub use server::{Answering, ServerLayer};
+pub use client::InstrumentedChannel;
+pub use server::{InstrumentedService, ServerLayer};
 
 use super::{metrics::Durations, trace::Context};
 
@@ -29,7 +29,11 @@ crate::instruments! {
 /// The method name that the semantic conventions prescribe for unknown methods.
 const UNKNOWN_METHOD: &str = "_OTHER";
 
-fn of(instrument: &'static super::metrics::Instrument<Durations, 3>, method: &str, code: Code) -> Durations {
+fn duration_series(
+    instrument: &'static super::metrics::Instrument<Durations, 3>,
+    method: &str,
+    code: Code,
+) -> Durations {
     // A caller can ask for any name, so only those that exist get a series.
     let method = if code == Code::Unimplemented { UNKNOWN_METHOD } else { method };
     instrument.shared([&"grpc", &method, &name(code)])

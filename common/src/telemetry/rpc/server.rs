@@ -11,9 +11,9 @@ use tonic::{
 };
 use tower_layer::Layer;
 
-use super::{SERVED, attributes, context, method, of, status};
+use super::{SERVED, attributes, context, duration_series, method, status};
 use crate::display::format_duration;
-use crate::telemetry::trace::Started;
+use crate::telemetry::trace::ActiveSpan;
 
 /// Measures all services of a port: `Server::builder().layer(ServerLayer::default())`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,24 +22,24 @@ pub struct ServerLayer(Option<Duration>);
 impl ServerLayer {
     /// Returns a layer that also fails a request with `DEADLINE_EXCEEDED` if its response has not begun within `max`.
     /// With tonic's own `timeout`, both sides would see a cancellation by the caller instead.
-    pub const fn within(most: Duration) -> Self {
-        Self(Some(most))
+    pub const fn with_timeout(max: Duration) -> Self {
+        Self(Some(max))
     }
 }
 
 impl<S> Layer<S> for ServerLayer {
-    type Service = Answering<S>;
+    type Service = InstrumentedService<S>;
 
-    fn layer(&self, service: S) -> Answering<S> {
-        Answering(service, self.0)
+    fn layer(&self, service: S) -> InstrumentedService<S> {
+        InstrumentedService(service, self.0)
     }
 }
 
 /// A service wrapped by `ServerLayer`.
 #[derive(Clone, Debug)]
-pub struct Answering<S>(S, Option<Duration>);
+pub struct InstrumentedService<S>(S, Option<Duration>);
 
-impl<S, B, R> Service<http::Request<B>> for Answering<S>
+impl<S, B, R> Service<http::Request<B>> for InstrumentedService<S>
 where
     S: Service<http::Request<B>, Response = http::Response<R>>,
     S::Future: Send + 'static,
@@ -54,14 +54,14 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let span = Started::server(context(request.headers()));
+        let span = ActiveSpan::server(context(request.headers()));
         let call = Call { span, method: method(request.uri().path()).to_owned(), ended: None };
-        let (answer, most) = (span.context().scope(self.0.call(request)), self.1);
+        let (answer, max) = (span.context().scope(self.0.call(request)), self.1);
         Box::pin(async move {
-            let answer = match most {
+            let answer = match max {
                 None => answer.await,
-                Some(most) => tokio::time::timeout(most, answer).await.unwrap_or_else(|_| {
-                    let why = format!("the request exceeded this server's timeout of {}", format_duration(most));
+                Some(max) => tokio::time::timeout(max, answer).await.unwrap_or_else(|_| {
+                    let why = format!("the request exceeded this server's timeout of {}", format_duration(max));
                     Ok(Status::deadline_exceeded(why).into_http())
                 }),
             };
@@ -74,7 +74,7 @@ where
 
 /// An in-flight request, recorded when dropped. If it is dropped without a status, the caller has cancelled it.
 struct Call {
-    span: Started,
+    span: ActiveSpan,
     method: String,
     ended: Option<(Code, String)>,
 }
@@ -89,7 +89,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         let given_up = || (Code::Cancelled, "the caller cancelled the request".to_owned());
         let (code, says) = self.ended.take().unwrap_or_else(given_up);
-        of(&SERVED, &self.method, code).record(self.span.elapsed());
+        duration_series(&SERVED, &self.method, code).record(self.span.elapsed());
         let failure = is_failure(code).then_some(says);
         self.span.end(failure, || (self.method.clone(), attributes(&self.method, code)));
     }
@@ -126,9 +126,9 @@ mod tests {
     use crate::telemetry::metrics::{Data, REGISTRY};
 
     /// A service that never responds.
-    struct Silent;
+    struct HangingService;
 
-    impl Service<http::Request<()>> for Silent {
+    impl Service<http::Request<()>> for HangingService {
         type Response = http::Response<()>;
         type Error = Infallible;
         type Future = std::future::Pending<Result<Self::Response, Infallible>>;
@@ -143,12 +143,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_the_server_ends_is_not_one_that_its_caller_gave_up() {
+    async fn a_server_timeout_is_not_recorded_as_a_cancellation() {
         let ask = |method: &str| http::Request::builder().uri(format!("/{method}")).body(()).unwrap();
-        let answer =
-            ServerLayer::within(Duration::from_millis(10)).layer(Silent).call(ask("test/Ended")).await.unwrap();
+        let answer = ServerLayer::with_timeout(Duration::from_millis(10))
+            .layer(HangingService)
+            .call(ask("test/Ended"))
+            .await
+            .unwrap();
         assert_eq!(status(answer.headers()).0, Code::DeadlineExceeded);
-        let given_up = ServerLayer::default().layer(Silent).call(ask("test/GivenUp"));
+        let given_up = ServerLayer::default().layer(HangingService).call(ask("test/GivenUp"));
         assert!(tokio::time::timeout(Duration::from_millis(10), given_up).await.is_err());
         let seen = REGISTRY.snapshot();
         let count = |method, code| seen.value("rpc.server.call.duration", &["grpc", method, code]).map(Data::total);

@@ -40,12 +40,12 @@ impl Context {
     }
 
     /// Returns an unsampled context with the given ids.
-    pub fn of(trace: u128, span: u64) -> Self {
+    pub fn from_ids(trace: u128, span: u64) -> Self {
         Self { trace: trace.max(1), span: span.max(1), sampled: false }
     }
 
     /// Returns the context for serving a request: a child of `parent`, or a new root if the request carried none.
-    pub fn arrived(parent: Option<Self>) -> Self {
+    pub fn for_request(parent: Option<Self>) -> Self {
         parent.map_or_else(Self::root, |parent| Self {
             sampled: span::samples(parent.trace, Some(parent.sampled)),
             ..parent.child()
@@ -60,7 +60,7 @@ impl Context {
 
     /// Returns this context marked as sampled.
     #[must_use]
-    pub const fn chosen(self) -> Self {
+    pub const fn with_sampling(self) -> Self {
         Self { sampled: true, ..self }
     }
 
@@ -103,16 +103,16 @@ impl Context {
 
     /// Runs `work` with this as the current context. Tasks that it spawns do not inherit the context.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
-        Self::scope_of(Some(self), work)
+        Self::scope_optional(Some(self), work)
     }
 
     /// Like `scope`, for an optional context.
-    pub fn scope_of<F: Future>(context: Option<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
+    pub fn scope_optional<F: Future>(context: Option<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(context, work)
     }
 
     /// Runs synchronous `work` with this as the current context.
-    pub fn scope_now<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn sync_scope<T>(self, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Some(self), work)
     }
 }
@@ -170,7 +170,7 @@ mod tests {
     const EXAMPLE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn what_is_sent_comes_back_as_text_and_as_bytes() {
+    fn a_context_round_trips_as_text_and_as_bytes() {
         let context: Context = EXAMPLE.parse().unwrap();
         assert_eq!((context.to_string().as_str(), context.is_sampled()), (EXAMPLE, true));
         assert_eq!(context.trace().to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
@@ -199,10 +199,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_knows_what_it_works_for() {
+    async fn a_task_has_its_scoped_context() {
         assert_eq!(Context::current(), None);
-        let context = Context::root().chosen();
-        let seen = context.scope(async { context.child().scope_now(Context::current).map(Context::trace) }).await;
+        let context = Context::root().with_sampling();
+        let seen = context.scope(async { context.child().sync_scope(Context::current).map(Context::trace) }).await;
         assert_eq!(seen, Some(context.trace()));
     }
 }

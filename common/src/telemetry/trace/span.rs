@@ -27,7 +27,7 @@ pub(in crate::telemetry) struct Sink {
 }
 
 /// Enables span export. A second call has no effect.
-pub(in crate::telemetry) fn begin(sink: Sink) {
+pub(in crate::telemetry) fn install(sink: Sink) {
     drop(SINK.set(sink));
 }
 
@@ -38,13 +38,13 @@ pub(super) fn samples(trace: u128, parent: Option<bool>) -> bool {
 }
 
 /// Returns whether this process exports spans.
-pub fn is_on() -> bool {
+pub fn is_enabled() -> bool {
     SINK.get().is_some()
 }
 
 /// Returns whether a span would be exported: its trace is sampled, or it was slow, or it failed. Check this before
 /// allocating anything for the span.
-pub fn is_wanted(context: Context, took: Duration, failed: bool) -> bool {
+pub fn should_export(context: Context, took: Duration, failed: bool) -> bool {
     SINK.get().is_some_and(|sink| context.is_sampled() || failed || took >= sink.slow)
 }
 
@@ -61,7 +61,7 @@ pub enum Kind {
 
 /// A span whose times are known.
 #[derive(Clone, Debug)]
-pub struct Finished {
+pub struct FinishedSpan {
     /// The span's own context.
     pub context: Context,
     /// The parent span; `None` for the root of a trace.
@@ -80,25 +80,25 @@ pub struct Finished {
     pub attributes: Vec<(&'static str, String)>,
 }
 
-/// Queues a span for export if `is_wanted` says so. Never blocks: if the exporter is behind, the span is dropped and
+/// Queues a span for export if `should_export` says so. Never blocks: if the exporter is behind, the span is dropped and
 /// counted.
-pub fn finished(span: Finished) {
+pub fn export_span(span: FinishedSpan) {
     let Some(sink) = SINK.get() else { return };
-    if is_wanted(span.context, span.took, span.failure.is_some()) {
+    if should_export(span.context, span.took, span.failure.is_some()) {
         sink.spans.put(span.into());
     }
 }
 
 /// A span that has not ended.
 #[derive(Clone, Copy, Debug)]
-pub struct Started {
+pub struct ActiveSpan {
     context: Context,
     parent: Option<Context>,
     kind: Kind,
     at: Instant,
 }
 
-impl Started {
+impl ActiveSpan {
     /// Starts a server span for a request that carried the context `parent`, if any.
     pub fn server(parent: Option<Context>) -> Self {
         Self::server_since(parent, Instant::now())
@@ -106,21 +106,21 @@ impl Started {
 
     /// Like `server`, for a request that arrived at `at`.
     pub fn server_since(parent: Option<Context>, at: Instant) -> Self {
-        Self { context: Context::arrived(parent), parent, kind: Kind::Server, at }
+        Self { context: Context::for_request(parent), parent, kind: Kind::Server, at }
     }
 
     /// Starts a child span of `parent`, for an outgoing call or for local work.
-    pub fn within(parent: Context, kind: Kind) -> Self {
+    pub fn child_of(parent: Context, kind: Kind) -> Self {
         Self { context: parent.child(), parent: Some(parent), kind, at: Instant::now() }
     }
 
     /// Starts a child span of `parent`, or the root of a new trace if there is none.
-    pub fn within_or_first(parent: Option<Context>, kind: Kind) -> Self {
-        parent.map_or_else(|| Self { kind, ..Self::first(Context::root()) }, |parent| Self::within(parent, kind))
+    pub fn child_or_root(parent: Option<Context>, kind: Kind) -> Self {
+        parent.map_or_else(|| Self { kind, ..Self::root(Context::root()) }, |parent| Self::child_of(parent, kind))
     }
 
     /// Starts the root span of a trace.
-    pub fn first(context: Context) -> Self {
+    pub fn root(context: Context) -> Self {
         Self { context, parent: None, kind: Kind::Internal, at: Instant::now() }
     }
 
@@ -153,17 +153,17 @@ impl Started {
         describe: impl FnOnce() -> (N, Vec<(&'static str, String)>),
     ) {
         let Self { context, parent, kind, at } = self;
-        if !is_wanted(context, took, failure.is_some()) {
+        if !should_export(context, took, failure.is_some()) {
             return;
         }
         let (name, attributes) = describe();
-        finished(Finished { context, parent, name: name.into(), kind, began: at, took, failure, attributes });
+        export_span(FinishedSpan { context, parent, name: name.into(), kind, began: at, took, failure, attributes });
     }
 }
 
-impl From<Finished> for SpanData {
-    fn from(span: Finished) -> Self {
-        let Finished { context, parent, name, kind, began, took, failure, attributes } = span;
+impl From<FinishedSpan> for SpanData {
+    fn from(span: FinishedSpan) -> Self {
+        let FinishedSpan { context, parent, name, kind, began, took, failure, attributes } = span;
         let now = SystemTime::now();
         let start_time = now.checked_sub(began.elapsed()).unwrap_or(now);
         let trace = u128::from(context.trace()).into();

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::{
     api::Api,
-    state::{DeviceFacts, Operation, State},
+    state::{DeviceReports, Operation, State},
 };
 
 /// How long a new leader waits for the first heartbeats. Below the time that a client gives one attempt.
@@ -21,15 +21,15 @@ const POLL: Duration = Duration::from_millis(50);
 
 impl Api {
     /// What the devices have reported. Nothing unless this member leads: a former leader's figures are out of date.
-    pub(crate) fn device_facts(&self) -> DeviceFacts {
-        if self.group().leader().get().leading { self.liveness().device_facts() } else { DeviceFacts::default() }
+    pub(crate) fn device_facts(&self) -> DeviceReports {
+        if self.group().leader().get().is_leader { self.liveness().device_facts() } else { DeviceReports::default() }
     }
 
     /// Adds the allocated and reclaimable space to volumes of a list.
     pub(in crate::api) fn add_allocations(&self, rows: &mut [pb::Volume]) {
         let facts = self.device_facts();
-        let allocations =
-            self.look(|state| state.allocations(rows.iter().filter_map(|row| state.volume(row.id.into())), &facts));
+        let allocations = self
+            .read_local(|state| state.allocations(rows.iter().filter_map(|row| state.volume(row.id.into())), &facts));
         for row in rows {
             let allocation = allocations.get(&row.id.into());
             row.allocated_bytes = allocation.and_then(|allocation| Some(allocation.allocated?.get()));
@@ -53,6 +53,6 @@ impl Api {
         };
         let reason =
             if matches!(operation, Operation::Evacuate { .. }) { Reason::Precondition } else { Reason::NoCapacity };
-        self.look(|state| state.admit(operation, &facts)).map_err(|why| status::status(reason, why.to_string()))
+        self.read_local(|state| state.admit(operation, &facts)).map_err(|why| status::status(reason, why.to_string()))
     }
 }

@@ -14,9 +14,11 @@ impl Api {
         let pb::SetCopiesRequest { request, pool: name, copies } = request;
         self.check_fit(Operation::SetCopies { pool: &name, copies }).await?;
         let body = Body::SetCopies(proto::SetCopies { pool: name.clone(), copies });
-        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else { return Err(error::odd_answer()) };
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+            return Err(error::unexpected_result());
+        };
         let id = done.id as u32;
-        let row = self.look(|state| state.pool(id.into()).map(convert::pool));
+        let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));
         Ok(row.unwrap_or_else(|| pb::Pool { id, name, copies, ..pb::Pool::default() }))
     }
 }

@@ -10,18 +10,18 @@ use tonic::Status;
 
 use crate::{
     api::{Api, convert, error, schedules},
-    liveness::HeardScrub,
+    liveness::ReportedScrub,
     state::{
-        DeviceFacts, State,
+        DeviceReports, State,
         model::{Component, DeviceFaults, Fullness, Kind, Pool, PoolScrub, Sds},
     },
 };
 
 /// Disk fault counters and scrub progress from the latest heartbeats.
-type Disks = BTreeMap<DeviceId, (DeviceFaults, HeardScrub)>;
+type DiskReports = BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>;
 
 /// Returns the row called `name`, or all rows if `name` is empty. An unknown name is a not-found error.
-fn named<T>(kind: &str, name: &str, one: Option<T>, all: impl Iterator<Item = T>) -> Result<Vec<T>, Status> {
+fn select_by_name<T>(kind: &str, name: &str, one: Option<T>, all: impl Iterator<Item = T>) -> Result<Vec<T>, Status> {
     match (name, one) {
         ("", _) => Ok(all.collect()),
         (_, Some(one)) => Ok(vec![one]),
@@ -34,7 +34,7 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read(request.stale, |state| {
-                named(
+                select_by_name(
                     "domain",
                     &name,
                     state.domain_by_name(&state.resolve(EntityKind::Domain, &name)),
@@ -50,13 +50,18 @@ impl Api {
         let name = request.name;
         let (facts, disks) = (self.device_facts(), self.liveness().faults());
         let row = |state: &State, pool: &Pool| pb::PoolRow {
-            devices_to_follow: self.to_follow(state, pool),
+            devices_to_follow: self.devices_pending_split(state, pool),
             ..pool_row(state, pool, &facts, &disks)
         };
         let (_, rows) = self
             .read(request.stale, |state| {
-                named("pool", &name, state.pool_by_name(&state.resolve(EntityKind::Pool, &name)), state.all_pools())
-                    .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
+                select_by_name(
+                    "pool",
+                    &name,
+                    state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
+                    state.all_pools(),
+                )
+                .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
             })
             .await?;
         Ok(pb::ListPoolsReply { pools: rows? })
@@ -64,7 +69,7 @@ impl Api {
 
     /// Counts the pool's live devices whose server, according to its heartbeats, has not applied the pool's newest PG
     /// configurations. A server that has not yet sent this leader a heartbeat counts as lagging.
-    fn to_follow(&self, state: &State, pool: &Pool) -> u32 {
+    fn devices_pending_split(&self, state: &State, pool: &Pool) -> u32 {
         let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
         let here = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
         let lags = |sds: SdsId| {
@@ -75,23 +80,27 @@ impl Api {
     }
 
     pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
-        let (name, heard) = (request.name, self.heard());
+        let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
             .read(request.stale, |state| {
-                let groups = groups_of_servers(state);
-                named("sds", &name, state.sds_by_name(&state.resolve(EntityKind::Sds, &name)), state.all_sds())
-                    .map(|rows| rows.into_iter().map(|sds| sds_row(state, &heard, &groups, sds)).collect())
+                let pg_counts = pg_counts_by_server(state);
+                select_by_name("sds", &name, state.sds_by_name(&state.resolve(EntityKind::Sds, &name)), state.all_sds())
+                    .map(|rows| rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
             })
             .await?;
         Ok(pb::ListSdsReply { sds: rows? })
     }
 
     pub(super) async fn sdcs(&self, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
-        let (name, heard) = (request.name, self.heard());
+        let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
             .read(request.stale, |state| {
-                let rows =
-                    named("sdc", &name, state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)), state.all_sdcs())?;
+                let rows = select_by_name(
+                    "sdc",
+                    &name,
+                    state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)),
+                    state.all_sdcs(),
+                )?;
                 // One pass over the mappings for all clients, because there may be millions.
                 let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
                 state.all_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
@@ -102,7 +111,7 @@ impl Api {
                         Component { kind: Kind::Sdc, id: sdc.id.get() },
                         sdc.registration.is_some(),
                     ),
-                    component: Some(convert::sdc_component(state, &heard, sdc)),
+                    component: Some(convert::sdc_component(state, &soft_state, sdc)),
                     volumes: volumes.get(&sdc.id).copied().unwrap_or_default(),
                 };
                 Ok::<_, Status>(rows.into_iter().map(row).collect())
@@ -115,7 +124,7 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read(request.stale, |state| {
-                named(
+                select_by_name(
                     "volume",
                     &name,
                     state.volume_by_name(&state.resolve(EntityKind::Volume, &name)),
@@ -133,7 +142,7 @@ impl Api {
         let name = request.pool;
         let (_, rows) = self
             .read(request.stale, |state| {
-                let pools = named(
+                let pools = select_by_name(
                     "pool",
                     &name,
                     state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
@@ -147,9 +156,9 @@ impl Api {
     }
 }
 
-fn pool_row(state: &State, pool: &Pool, facts: &DeviceFacts, disks: &Disks) -> pb::PoolRow {
+fn pool_row(state: &State, pool: &Pool, facts: &DeviceReports, disks: &DiskReports) -> pb::PoolRow {
     let (usage, space) = (state.usage_of(pool), state.pool_space(pool, facts));
-    let fullness = match space.filling.map(|filling| filling.stage) {
+    let fullness = match space.fullness.map(|filling| filling.stage) {
         None => pb::PoolFullness::Ok,
         Some(Fullness::Filling) => pb::PoolFullness::Filling,
         Some(Fullness::NearlyFull) => pb::PoolFullness::NearlyFull,
@@ -166,7 +175,7 @@ fn pool_row(state: &State, pool: &Pool, facts: &DeviceFacts, disks: &Disks) -> p
         pgs_degraded: usage.degraded,
         pgs_unavailable: usage.unavailable,
         pgs_unassigned: usage.unassigned,
-        scrub: pool.scrub.map(|scrub| scrub_of(state, pool, scrub, disks)),
+        scrub: pool.scrub.map(|scrub| scrub_status(state, pool, scrub, disks)),
         devices_to_follow: 0,
         writable_bytes: space.left.map(|left| left.writable.get()),
         full_percent: space.left.map(|left| left.percent),
@@ -175,9 +184,9 @@ fn pool_row(state: &State, pool: &Pool, facts: &DeviceFacts, disks: &Disks) -> p
 }
 
 /// Converts a pool's scrub status. For a running scrub, adds the progress that the devices report.
-fn scrub_of(state: &State, pool: &Pool, scrub: PoolScrub, disks: &Disks) -> pb::PoolScrub {
+fn scrub_status(state: &State, pool: &Pool, scrub: PoolScrub, disks: &DiskReports) -> pb::PoolScrub {
     let mut found = scrub.found;
-    if scrub.runs() {
+    if scrub.is_running() {
         for device in state.all_devices().filter(|device| device.pool == Some(pool.id)) {
             let Some((_, part)) = disks.get(&device.id).filter(|(_, part)| part.pass == scrub.pass) else { continue };
             found.chunks += part.found.chunks;
@@ -199,39 +208,44 @@ fn scrub_of(state: &State, pool: &Pool, scrub: PoolScrub, disks: &Disks) -> pb::
 
 /// The number of placement groups of a server, by replica role.
 #[derive(Clone, Copy, Default)]
-struct Groups {
+struct PgCounts {
     primary: u32,
     in_sync: u32,
     joining: u32,
 }
 
 /// Counts PGs for all servers in one pass, because there may be millions.
-fn groups_of_servers(state: &State) -> BTreeMap<SdsId, Groups> {
-    let mut groups: BTreeMap<SdsId, Groups> = BTreeMap::new();
+fn pg_counts_by_server(state: &State) -> BTreeMap<SdsId, PgCounts> {
+    let mut pg_counts: BTreeMap<SdsId, PgCounts> = BTreeMap::new();
     let server = |device: DeviceId| state.device(device).map(|device| device.sds);
     for pg in state.all_pgs() {
         if let Some(sds) = pg.config.primary.and_then(server) {
-            groups.entry(sds).or_default().primary += 1;
+            pg_counts.entry(sds).or_default().primary += 1;
         }
         // A server counts once, however many of its devices hold a replica.
         let in_sync: BTreeSet<SdsId> = pg.config.in_sync.iter().map(|member| member.sds).collect();
-        in_sync.into_iter().for_each(|sds| groups.entry(sds).or_default().in_sync += 1);
+        in_sync.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().in_sync += 1);
         let joining: BTreeSet<SdsId> = state.joiners(pg).map(|device| device.sds).collect();
-        joining.into_iter().for_each(|sds| groups.entry(sds).or_default().joining += 1);
+        joining.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().joining += 1);
     }
-    groups
+    pg_counts
 }
 
-fn sds_row(state: &State, heard: &convert::Heard<'_>, groups: &BTreeMap<SdsId, Groups>, sds: &Sds) -> pb::SdsRow {
+fn sds_row(
+    state: &State,
+    soft_state: &convert::SoftState<'_>,
+    pg_counts: &BTreeMap<SdsId, PgCounts>,
+    sds: &Sds,
+) -> pb::SdsRow {
     let component = Component { kind: Kind::Sds, id: sds.id.get() };
-    let groups = groups.get(&sds.id).copied().unwrap_or_default();
+    let pg_counts = pg_counts.get(&sds.id).copied().unwrap_or_default();
     pb::SdsRow {
         sds: Some(convert::sds(sds)),
         devices: state.devices_of(sds.id).map(convert::device).collect(),
         status: convert::status_of(state, component, sds.registration.is_some()),
-        component: Some(convert::sds_component(state, heard, sds)),
-        pgs_primary: groups.primary,
-        pgs_in_sync: groups.in_sync,
-        pgs_joining: groups.joining,
+        component: Some(convert::sds_component(state, soft_state, sds)),
+        pgs_primary: pg_counts.primary,
+        pgs_in_sync: pg_counts.in_sync,
+        pgs_joining: pg_counts.joining,
     }
 }

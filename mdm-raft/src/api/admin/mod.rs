@@ -25,7 +25,7 @@ impl Api {
     pub(super) async fn create(&self, request: Option<RequestId>, body: Body) -> Result<u64, Status> {
         match self.propose_once(request, body).await? {
             (_, Answer::Created(created)) => Ok(created.id),
-            _ => Err(error::odd_answer()),
+            _ => Err(error::unexpected_result()),
         }
     }
 
@@ -48,7 +48,7 @@ impl Admin for Api {
         // The cast is lossless: domain ids are allocated as 32 bits.
         let id = self.create(request, body).await? as u32;
         // On a late retry the domain may already be deleted; then only its id and name are returned.
-        let row = self.look(|state| state.domain(id.into()).map(convert::domain));
+        let row = self.read_local(|state| state.domain(id.into()).map(convert::domain));
         Ok(Response::new(row.unwrap_or(pb::Domain { id, name })))
     }
 
@@ -73,7 +73,7 @@ impl Admin for Api {
             if_not_exists: request.if_not_exists,
         });
         let id = self.create(request.request, body).await? as u32;
-        let row = self.look(|state| state.pool(id.into()).map(convert::pool));
+        let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, ..pb::Pool::default() })))
     }
 
@@ -89,9 +89,9 @@ impl Admin for Api {
         let pb::SetPgCountRequest { request, pool: name, pg_count } = request.into_inner();
         let body = Body::DoubleGroups(proto::DoubleGroups { pool: name.clone(), pg_count });
         let (_, answer) = self.propose_once(request, body).await?;
-        let Answer::Done(proto::Done { id }) = answer else { return Err(error::odd_answer()) };
+        let Answer::Done(proto::Done { id }) = answer else { return Err(error::unexpected_result()) };
         let id = id as u32;
-        let row = self.look(|state| state.pool(id.into()).map(convert::pool));
+        let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, pg_count, ..pb::Pool::default() })))
     }
 
@@ -103,7 +103,7 @@ impl Admin for Api {
         let pb::CreateSdsRequest { request, name, domain, fault_set, if_not_exists } = request.into_inner();
         let body = Body::CreateSds(proto::CreateSds { name: name.clone(), domain, fault_set, if_not_exists });
         let id = self.create(request, body).await? as u32;
-        let row = self.look(|state| state.sds(id.into()).map(convert::sds));
+        let row = self.read_local(|state| state.sds(id.into()).map(convert::sds));
         Ok(Response::new(row.unwrap_or_else(|| pb::Sds { id, name, ..pb::Sds::default() })))
     }
 
@@ -119,7 +119,7 @@ impl Admin for Api {
         let pb::CreateSdcRequest { request, name, if_not_exists } = request.into_inner();
         let body = Body::CreateSdc(proto::CreateSdc { name: name.clone(), if_not_exists });
         let id = self.create(request, body).await? as u32;
-        let row = self.look(|state| state.sdc(id.into()).map(convert::sdc));
+        let row = self.read_local(|state| state.sdc(id.into()).map(convert::sdc));
         Ok(Response::new(row.unwrap_or_else(|| pb::Sdc { id, name, ..pb::Sdc::default() })))
     }
 

@@ -26,7 +26,7 @@ impl properties_server::Properties for Api {
             if name.is_empty() {
                 return Ok(state.properties_of_kind(kind).filter_map(|properties| row(state, properties)).collect());
             }
-            let entity = state.entity(kind, name).ok_or_else(|| error::not_found(kind.word(), name))?;
+            let entity = state.entity(kind, name).ok_or_else(|| error::not_found(kind.label(), name))?;
             Ok(state.properties_of(entity).into_iter().filter_map(|properties| row(state, properties)).collect())
         };
         let (_, rows) = self.read(request.stale, rows).await?;

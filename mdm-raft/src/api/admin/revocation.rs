@@ -11,27 +11,27 @@ use crate::api::Api;
 
 /// Just over one heartbeat interval, and below the client's timeout per attempt, whose retry would only repeat the
 /// wait.
-const WAIT: Duration = Duration::from_millis(1_200);
+const REVOCATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 impl Api {
-    /// Waits up to `WAIT` for every SDS that may serve the volume to apply `revision`. Returns the names of those that
+    /// Waits up to `REVOCATION_TIMEOUT` for every SDS that may serve the volume to apply `revision`. Returns the names of those that
     /// have not.
     pub(super) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
         // Servers receive only revisions that change the map, and a repeated command changes nothing.
         let revision = revision.min(self.group().map_revision());
-        let mut beats = self.liveness().beats();
-        let deadline = tokio::time::Instant::now() + WAIT;
+        let mut heartbeats = self.liveness().subscribe_heartbeats();
+        let deadline = tokio::time::Instant::now() + REVOCATION_TIMEOUT;
         loop {
-            beats.mark_unchanged();
+            heartbeats.mark_unchanged();
             let unconfirmed: Vec<(String, bool)> = self
-                .servers_of(volume)
+                .servers_for_volume(volume)
                 .into_iter()
                 .filter(|(sds, process, ..)| self.liveness().applied(*sds, *process).is_none_or(|at| at < revision))
                 .map(|(_, _, name, alive)| (name, alive))
                 .collect();
             // A server that is down is listed in the result but not waited for.
             let worth_waiting = unconfirmed.iter().any(|(_, alive)| *alive);
-            let next_beat = tokio::time::timeout_at(deadline, beats.changed());
+            let next_beat = tokio::time::timeout_at(deadline, heartbeats.changed());
             if !worth_waiting || !matches!(next_beat.await, Ok(Ok(()))) {
                 return unconfirmed.into_iter().map(|(name, _)| name).collect();
             }
@@ -40,8 +40,8 @@ impl Api {
 
     /// Returns the registered SDSs of the volume's domain, or of all domains if the volume is deleted. Skips an SDS
     /// without devices: it serves no IO and has no data thread that could confirm.
-    fn servers_of(&self, volume: VolumeId) -> Vec<(SdsId, ProcessId, String, bool)> {
-        self.look(|state| {
+    fn servers_for_volume(&self, volume: VolumeId) -> Vec<(SdsId, ProcessId, String, bool)> {
+        self.read_local(|state| {
             let pool = state.volume(volume).and_then(|volume| state.pool(volume.pool));
             let domain = pool.map(|pool| pool.domain);
             state

@@ -23,7 +23,7 @@ impl Api {
             wrapped_key: request.wrapped_key,
         });
         let id = self.create(request.request, body).await?;
-        Ok(self.volume_now(id, name))
+        Ok(self.current_volume(id, name))
     }
 
     /// Proposes a command that changes a volume, and returns the updated volume.
@@ -33,8 +33,8 @@ impl Api {
         body: Body,
     ) -> Result<pb::Volume, Status> {
         match self.propose_once(request, body).await? {
-            (_, Answer::Done(done)) => Ok(self.volume_now(done.id, String::new())),
-            _ => Err(error::odd_answer()),
+            (_, Answer::Done(done)) => Ok(self.current_volume(done.id, String::new())),
+            _ => Err(error::unexpected_result()),
         }
     }
 
@@ -47,16 +47,16 @@ impl Api {
         body: Body,
     ) -> Result<pb::MappingReply, Status> {
         match self.propose_mapping(request, body).await? {
-            (revision, Answer::Unmapped(unmapped)) => self.revoked(revision, &unmapped, name).await,
+            (revision, Answer::Unmapped(unmapped)) => self.reply_after_revocation(revision, &unmapped, name).await,
             (_, Answer::Done(done)) => {
-                let (volume, log_time_ms) = (Some(self.volume_now(done.id, name)), self.log_time().get());
+                let (volume, log_time_ms) = (Some(self.current_volume(done.id, name)), self.log_time().get());
                 Ok(pb::MappingReply { volume, log_time_ms, ..pb::MappingReply::default() })
             }
-            _ => Err(error::odd_answer()),
+            _ => Err(error::unexpected_result()),
         }
     }
 
-    async fn revoked(
+    async fn reply_after_revocation(
         &self,
         revision: Revision,
         unmapped: &proto::Unmapped,
@@ -66,7 +66,7 @@ impl Api {
         let now = self.log_time().get();
         let pending = !waiting_for.is_empty() && now < unmapped.tokens_expire_log_ms;
         Ok(pb::MappingReply {
-            volume: Some(self.volume_now(unmapped.volume_id, name)),
+            volume: Some(self.current_volume(unmapped.volume_id, name)),
             pending_until_log_ms: if pending { unmapped.tokens_expire_log_ms } else { 0 },
             log_time_ms: now,
             waiting_for: if pending { waiting_for } else { Vec::new() },
@@ -74,8 +74,8 @@ impl Api {
     }
 
     /// Returns the volume's current state, or only `id` and `name` if it is already deleted (a late retry).
-    pub(in crate::api) fn volume_now(&self, id: u64, name: String) -> pb::Volume {
-        let row = self.look(|state| state.volume(VolumeId(id)).map(|row| schedules::listed_volume(state, row)));
+    pub(in crate::api) fn current_volume(&self, id: u64, name: String) -> pb::Volume {
+        let row = self.read_local(|state| state.volume(VolumeId(id)).map(|row| schedules::listed_volume(state, row)));
         row.unwrap_or_else(|| pb::Volume { id, name, ..pb::Volume::default() })
     }
 }

@@ -42,14 +42,14 @@ impl Api {
     /// Refuses as a shrink of the volume to `from_byte` would; UNIMPLEMENTED if a server does not answer.
     pub(in crate::api) async fn refuse_data_beyond(&self, name: &str, from_byte: u64) -> Result<(), Status> {
         let (id, deadline) = (rand::random(), Instant::now() + TIMEOUT);
-        let sent = self.look(|state| {
+        let sent = self.read_local(|state| {
             let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, name))?;
             let primaries: BTreeSet<_> = state.pgs_of(volume.pool).filter_map(|pg| pg.config.primary).collect();
-            let mut known = self.servers().known();
+            let mut known = self.server_streams().lock_state();
             known.data_queries.0.retain(|_, sender| !sender.is_closed());
             let answers = primaries.into_iter().filter_map(|device| state.device(device)).map(|device| {
                 let query = DataQuery { id, device_id: device.id.get(), volume_id: volume.id.get(), from_byte };
-                known.tell(device.sds, Order::Data(query));
+                known.queue_order(device.sds, Order::Data(query));
                 (device.id, known.data_queries.add(id, device.id))
             });
             Some(answers.collect::<Vec<_>>())
@@ -59,7 +59,10 @@ impl Api {
             match tokio::time::timeout_at(deadline, answer).await {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(at))) => {
-                    return Err(status::status(Reason::Precondition, format!("volume {name}: {}", data_beyond(at))));
+                    return Err(status::status(
+                        Reason::Precondition,
+                        format!("volume {name}: {}", data_beyond_message(at)),
+                    ));
                 }
                 Ok(Err(_)) | Err(_) => silent = Some(device),
             }
@@ -74,6 +77,6 @@ impl Api {
 }
 
 /// Why a shrink is refused.
-pub(super) fn data_beyond(at: u64) -> String {
+pub(super) fn data_beyond_message(at: u64) -> String {
     format!("it has data beyond the new size, at byte {at}; trim that range first, or pass --discard-data")
 }

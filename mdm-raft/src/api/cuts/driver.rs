@@ -13,17 +13,17 @@ use pflex_proto::{
 };
 use tokio::{task::JoinSet, time::MissedTickBehavior};
 
-use super::Known;
+use super::StreamsState;
 use crate::{
     api::Api,
     command::{Body, Command, ErrorCode, proto},
     raft::EncodedCommand,
     state::{
         State,
-        model::{CutId, Purpose},
+        model::{BarrierId, BarrierPurpose},
     },
     upkeep::{
-        cuts::{AttemptId, Cuts, Rounds},
+        cuts::{AttemptId, BarrierCoordinator, MoveRounds},
         schedules::retention,
     },
 };
@@ -34,7 +34,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The barrier or move that a command applies to. Each has at most one command in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Subject {
-    Cut(u64),
+    Barrier(u64),
     Move(u64),
 }
 
@@ -43,54 +43,54 @@ pub(in crate::api) async fn run(api: Api) {
     let mut leader = api.group().leader();
     let leaderships = async {
         loop {
-            let Ok(term) = leader.wait_for(|view| view.leading).await.map(|view| view.term) else { return };
+            let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) else { return };
             tokio::select! {
-                _ = leader.wait_for(|view| !view.leading || view.term != term) => {}
-                () = lead(&api) => {}
+                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
+                () = run_as_leader(&api) => {}
             }
-            api.servers().known().cuts = Cuts::default();
+            api.server_streams().lock_state().barriers = BarrierCoordinator::default();
         }
     };
     api.shutdown().run_until_cancelled(leaderships).await;
 }
 
-async fn lead(api: &Api) {
+async fn run_as_leader(api: &Api) {
     // After this read barrier, all that earlier leaders started is applied and gets a new attempt.
     while api.group().read_barrier().await.is_err() {
         tokio::time::sleep(TICK).await;
     }
-    let leads_since = Revision(api.look(State::revision).get() + 1);
-    let (mut rounds, mut proposals, mut busy) = (Rounds::default(), JoinSet::new(), BTreeSet::new());
-    let (mut changes, mut tick) = (api.feed().turns(), tokio::time::interval(TICK));
+    let leads_since = Revision(api.read_local(State::revision).get() + 1);
+    let (mut rounds, mut proposals, mut busy) = (MoveRounds::default(), JoinSet::new(), BTreeSet::new());
+    let (mut changes, mut tick) = (api.feed().subscribe(), tokio::time::interval(TICK));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let mut has_ticked = false;
         tokio::select! {
             _ = tick.tick() => has_ticked = true,
             Ok(()) = changes.changed() => {}
-            () = api.servers().news.notified() => {}
+            () = api.server_streams().report_arrived.notified() => {}
             Some(Ok(subject)) = proposals.join_next() => {
                 busy.remove(&subject);
             }
         }
         let now = api.log_time();
-        let commands = api.look(|state| {
-            let mut known = api.servers().known();
-            let mut todo = known.cuts.look(state, leads_since, now);
-            known.send(state, todo.orders);
+        let commands = api.read_local(|state| {
+            let mut known = api.server_streams().lock_state();
+            let mut actions = known.barriers.poll(state, leads_since, now);
+            known.send(state, actions.orders);
             if state.all_moves().next().is_some() {
-                todo.commands.extend(rounds.look(state, &known.progress(state), now));
+                actions.commands.extend(rounds.poll(state, &known.progress(state), now));
             }
             if has_ticked {
-                known.tell_revisions(state);
+                known.send_tree_revisions(state);
             }
-            todo.commands
+            actions.commands
         });
         for body in commands {
             let Some(subject) = subject_of(&body).filter(|subject| busy.insert(*subject)) else { continue };
             let api = api.clone();
             proposals.spawn(async move {
-                carry_out(&api, body).await;
+                execute(&api, body).await;
                 subject
             });
         }
@@ -101,7 +101,7 @@ const fn subject_of(body: &Body) -> Option<Subject> {
     match body {
         Body::EndCut(proto::EndCut { cut_id, .. })
         | Body::RetryCut(proto::RetryCut { cut_id, .. })
-        | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(Subject::Cut(*cut_id)),
+        | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(Subject::Barrier(*cut_id)),
         Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. })
         | Body::AbandonMove(proto::AbandonMove { to_tree_id, .. }) => Some(Subject::Move(*to_tree_id)),
         _not_the_drivers => None,
@@ -109,29 +109,32 @@ const fn subject_of(body: &Body) -> Option<Subject> {
 }
 
 /// Proposes a command and handles its rejection. If the outcome is unknown, a later poll proposes it again.
-async fn carry_out(api: &Api, body: Body) {
-    if let Some(note) = api.unnoted_layer_support(&body) {
+async fn execute(api: &Api, body: Body) {
+    if let Some(note) = api.unrecorded_layer_support(&body) {
         propose(api, note).await;
     }
     let ended_tick = match &body {
-        Body::EndCut(end) => api.look(|state| {
-            state.cut(CutId(end.cut_id)).filter(|cut| matches!(cut.purpose, Purpose::Tick(_))).map(|cut| cut.id)
+        Body::EndCut(end) => api.read_local(|state| {
+            state
+                .barrier(BarrierId(end.cut_id))
+                .filter(|barrier| matches!(barrier.purpose, BarrierPurpose::Tick(_)))
+                .map(|barrier| barrier.id)
         }),
         _other => None,
     };
     let refusal = match ended_tick {
-        Some(cut) => end_tick(api, cut, body.clone()).await,
+        Some(barrier) => finish_scheduled_barrier(api, barrier, body.clone()).await,
         None => propose(api, body.clone()).await,
     };
     let Some(refusal) = refusal else { return };
     tracing::debug!(?body, %refusal, "a step of a snapshot barrier or volume move was rejected");
     match body {
         Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
-            let (id, now) = (AttemptId { cut: CutId(cut_id), attempt }, api.log_time());
+            let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());
             match refusal.code() {
                 // The volume tree is at its layer limit. Give up, because IO may be blocked on this barrier.
-                ErrorCode::Limit => api.servers().known().cuts.give_up(id, refusal.what),
-                _passing => api.servers().known().cuts.refused(id, refusal.what, now),
+                ErrorCode::Limit => api.server_streams().lock_state().barriers.give_up(id, refusal.what),
+                _passing => api.server_streams().lock_state().barriers.handle_rejection(id, refusal.what, now),
             }
         }
         Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. }) if refusal.code() == ErrorCode::Precondition => {
@@ -144,11 +147,13 @@ async fn carry_out(api: &Api, body: Body) {
 
 /// Completes a scheduled snapshot's barrier, which also deletes old snapshots. If one of those must be kept, abandons
 /// the barrier; the scheduler starts another.
-async fn end_tick(api: &Api, cut: CutId, end: Body) -> Option<proto::Error> {
+async fn finish_scheduled_barrier(api: &Api, barrier: BarrierId, end: Body) -> Option<proto::Error> {
     let _exclusive = api.schedules().lock().await;
-    if api.look(|state| state.cut(cut).is_some_and(|cut| retention::cut_deletes_too_much(state, cut))) {
+    if api.read_local(|state| {
+        state.barrier(barrier).is_some_and(|barrier| retention::barrier_deletes_too_much(state, barrier))
+    }) {
         let why = "its schedule or an older snapshot changed while it was being taken; it will be retried".to_owned();
-        return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: cut.0, why })).await;
+        return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: barrier.0, why })).await;
     }
     propose(api, end).await
 }
@@ -163,15 +168,15 @@ async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
     outcome.ok()?.error().cloned()
 }
 
-impl Known {
+impl StreamsState {
     /// L11: sends each server the volume tree revision that each device of its pools has applied. Drops entries of
     /// removed devices and components.
-    fn tell_revisions(&mut self, state: &State) {
-        if !std::mem::take(&mut self.has_untold_revisions) {
+    fn send_tree_revisions(&mut self, state: &State) {
+        if !std::mem::take(&mut self.has_unsent_revisions) {
             return;
         }
         self.layers.retain(|id, _| state.device(*id).is_some());
-        self.supporters.retain(|component, _| state.process_of(*component).is_some());
+        self.layer_capable.retain(|component, _| state.process_of(*component).is_some());
         let mut of_pool: HashMap<PoolId, Vec<(u32, u64)>> = HashMap::new();
         for (id, layers) in self.layers.iter().filter(|(_, layers)| layers.trees_revision > 0) {
             if let Some(pool) = state.device(*id).and_then(|device| device.pool) {
@@ -181,7 +186,7 @@ impl Known {
         for sds in self.streams.keys() {
             let pools: BTreeSet<PoolId> = state.devices_of(*sds).filter_map(|device| device.pool).collect();
             let devices = pools.iter().filter_map(|pool| of_pool.get(pool)).flatten().copied().collect();
-            self.tell(*sds, Order::InForce(TreesInForce { devices }));
+            self.queue_order(*sds, Order::InForce(TreesInForce { devices }));
         }
     }
 }

@@ -30,14 +30,14 @@ use crate::{
 };
 
 /// The ring's capacity in updates. A reconnect takes seconds, in which a busy cluster produces a few hundred.
-const RING: usize = 4_096;
+const RING_CAPACITY: usize = 4_096;
 /// The ring's capacity in bytes. Losing a server with thousands of PGs produces an update of several hundred KiB.
 const RING_BYTES: usize = 64 << 20;
 /// The maximum number of watchers per MDM: four times the maximum of SDSs and SDCs, divided over three MDMs, plus a
 /// second stream for those that reconnect before their old stream is seen to be dead.
-const WATCHERS: usize = 16_384;
+const MAX_WATCHERS: usize = 16_384;
 /// The maximum number of full maps in flight. Each stream holds its own copy, of up to tens of MiB.
-const LISTINGS: usize = 16;
+const MAX_FULL_MAPS: usize = 16;
 /// The pause after draining the commit queue, so that a burst of commands does not cause one wake-up each.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -56,13 +56,13 @@ pub struct MapFeed(Arc<Feed>);
 struct Feed {
     ring: Mutex<Ring>,
     /// Incremented whenever the ring changes.
-    turns: watch::Sender<u64>,
+    changes: watch::Sender<u64>,
     /// The revision of the newest volume tree change, which IO or a snapshot may be waiting for.
     urgent: watch::Sender<Revision>,
     /// The cached full map, valid while the ring holds all later updates.
     full: tokio::sync::Mutex<Option<Encoded>>,
-    places: Arc<Semaphore>,
-    listings: Semaphore,
+    watcher_slots: Arc<Semaphore>,
+    full_map_permits: Semaphore,
 }
 
 /// The most recent updates, without gaps.
@@ -82,16 +82,16 @@ impl Ring {
         self.bytes += update.bytes.len();
         self.updates.push_back(update);
         // Keep the newest update even if it alone exceeds the limit: watchers still need it.
-        while self.updates.len() > RING || (self.bytes > RING_BYTES && self.updates.len() > 1) {
+        while self.updates.len() > RING_CAPACITY || (self.bytes > RING_BYTES && self.updates.len() > 1) {
             let Some(oldest) = self.updates.pop_front() else { return };
             self.bytes -= oldest.bytes.len();
             self.complete_after = oldest.revision;
         }
     }
 
-    /// Returns updates after `revision`, up to `most` bytes but at least one if any exists. Returns `None` if some were
+    /// Returns updates after `revision`, up to `max_bytes` bytes but at least one if any exists. Returns `None` if some were
     /// evicted.
-    fn after(&self, revision: Revision, most: usize) -> Option<Vec<Encoded>> {
+    fn after(&self, revision: Revision, max_bytes: usize) -> Option<Vec<Encoded>> {
         if revision < self.complete_after {
             return None;
         }
@@ -99,7 +99,7 @@ impl Ring {
         let (mut bytes, mut taken) = (0_usize, Vec::new());
         for update in self.updates.range(first..) {
             bytes = bytes.saturating_add(update.bytes.len());
-            if bytes > most && !taken.is_empty() {
+            if bytes > max_bytes && !taken.is_empty() {
                 break;
             }
             taken.push(update.clone());
@@ -114,7 +114,7 @@ impl MapFeed {
         // Subscribe before reading the revision, so that an update in between is seen twice rather than missed.
         let mut committed = group.subscribe();
         let (complete_after, ()) = group.read_stale(|_| ());
-        let feed = Self::at(complete_after);
+        let feed = Self::starting_at(complete_after);
         let task = feed.clone();
         tokio::spawn(async move {
             loop {
@@ -139,14 +139,14 @@ impl MapFeed {
         feed
     }
 
-    fn at(complete_after: Revision) -> Self {
+    fn starting_at(complete_after: Revision) -> Self {
         Self(Arc::new(Feed {
             ring: Mutex::new(Ring::new(complete_after)),
-            turns: watch::Sender::new(0),
+            changes: watch::Sender::new(0),
             urgent: watch::Sender::default(),
             full: tokio::sync::Mutex::default(),
-            places: Arc::new(Semaphore::new(WATCHERS)),
-            listings: Semaphore::new(LISTINGS),
+            watcher_slots: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            full_map_permits: Semaphore::new(MAX_FULL_MAPS),
         }))
     }
 
@@ -170,23 +170,23 @@ impl MapFeed {
         if is_urgent {
             self.0.urgent.send_replace(revision);
         }
-        self.0.turns.send_modify(|turn| *turn += 1);
+        self.0.changes.send_modify(|turn| *turn += 1);
     }
 
     /// Empties the ring. Watchers behind `revision` must fetch the full map again.
     fn restart(&self, revision: Revision) {
         *self.ring() = Ring::new(revision);
-        self.0.turns.send_modify(|turn| *turn += 1);
+        self.0.changes.send_modify(|turn| *turn += 1);
     }
 
-    /// Returns updates after `revision`, oldest first: up to `most` bytes, but at least one if any exists.
+    /// Returns updates after `revision`, oldest first: up to `max_bytes` bytes, but at least one if any exists.
     ///
     /// # Errors
     ///
     /// If some of them were evicted. The status names the oldest available revision.
-    pub(super) fn after(&self, revision: Revision, most: usize) -> Result<Vec<Encoded>, Status> {
+    pub(super) fn after(&self, revision: Revision, max_bytes: usize) -> Result<Vec<Encoded>, Status> {
         let ring = self.ring();
-        ring.after(revision, most).ok_or_else(|| {
+        ring.after(revision, max_bytes).ok_or_else(|| {
             let oldest = ring.complete_after;
             let what =
                 format!("the map updates after revision {revision} are no longer available (the oldest is {oldest})");
@@ -195,8 +195,8 @@ impl MapFeed {
     }
 
     /// Returns a receiver that is notified of every update.
-    pub(in crate::api) fn turns(&self) -> watch::Receiver<u64> {
-        self.0.turns.subscribe()
+    pub(in crate::api) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.0.changes.subscribe()
     }
 
     /// Waits for a volume tree change after `revision`. A snapshot barrier waits until the servers have that change
@@ -208,21 +208,21 @@ impl MapFeed {
 
     /// Returns the number of watchers on this MDM.
     pub(super) fn watchers(&self) -> u32 {
-        u32::try_from(WATCHERS.saturating_sub(self.0.places.available_permits())).unwrap_or(u32::MAX)
+        u32::try_from(MAX_WATCHERS.saturating_sub(self.0.watcher_slots.available_permits())).unwrap_or(u32::MAX)
     }
 
     /// Reserves a watcher slot. Returns `None` at the limit.
-    pub(super) fn take_place(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0.places).try_acquire_owned().ok()
+    pub(super) fn reserve_watcher_slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.watcher_slots).try_acquire_owned().ok()
     }
 
     /// Waits for a permit to send a full map.
-    pub(super) async fn take_listing(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
-        self.0.listings.acquire().await.ok()
+    pub(super) async fn acquire_full_map_permit(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+        self.0.full_map_permits.acquire().await.ok()
     }
 
     /// Returns a full map that the ring can continue from. Concurrent clients share one encoding.
-    pub(super) async fn full(&self, group: &RaftGroup) -> Encoded {
+    pub(super) async fn full_map(&self, group: &RaftGroup) -> Encoded {
         let mut kept = self.0.full.lock().await;
         let good = |full: &Encoded| {
             let ring = self.ring();
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     fn feed(revisions: impl IntoIterator<Item = u64>) -> MapFeed {
-        let feed = MapFeed::at(Revision(10));
+        let feed = MapFeed::starting_at(Revision(10));
         revisions
             .into_iter()
             .for_each(|revision| feed.push(MapUpdate { revision, ..Default::default() }, LeadershipMark(7)));
@@ -275,13 +275,13 @@ mod tests {
 
     const ANY: usize = usize::MAX;
 
-    fn held(feed: &MapFeed, after: u64, most: usize) -> Option<Vec<u64>> {
-        let updates = feed.after(Revision(after), most).ok()?;
+    fn held(feed: &MapFeed, after: u64, max_bytes: usize) -> Option<Vec<u64>> {
+        let updates = feed.after(Revision(after), max_bytes).ok()?;
         Some(updates.into_iter().map(|update| update.revision.get()).collect())
     }
 
     #[test]
-    fn who_comes_back_gets_what_came_after() {
+    fn a_resuming_watcher_gets_the_later_updates() {
         let feed = feed([12, 15, 16]);
         assert_eq!(held(&feed, 10, ANY), Some(vec![12, 15, 16]));
         assert_eq!(held(&feed, 12, 1), Some(vec![15]));
@@ -291,8 +291,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_is_said_with_the_oldest_that_is_held() {
-        let end = 11 + u64::try_from(RING).unwrap();
+    fn an_evicted_revision_is_reported_with_the_oldest_available() {
+        let end = 11 + u64::try_from(RING_CAPACITY).unwrap();
         let feed = feed(11..=end);
         let gone = feed.after(Revision(10), ANY).err().unwrap();
         assert_eq!(status::reason(&gone), Some(Reason::Compacted));

@@ -22,7 +22,7 @@ use reply::Replies;
 use watcher::Watcher;
 
 use super::{Api, error};
-use crate::raft::Standing;
+use crate::raft::MemberStatus;
 
 /// An MDM without contact to a quorum for this long may miss changes, so it sends its watchers to another MDM. Longer
 /// than an election, which takes about 1 s.
@@ -34,15 +34,15 @@ impl Api {
     fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Replies>, Status> {
         let is_server = request.get_ref().kind() == pflex_proto::pb::ComponentKind::Sds;
         let WatchRequest { from_revision, cluster_generation, .. } = request.into_inner();
-        self.is_not_older(cluster_generation)?;
-        let ours = self.look(|state| state.cluster().map_or(0, |cluster| cluster.generation.get()));
+        self.check_generation(cluster_generation)?;
+        let ours = self.read_local(|state| state.cluster().map_or(0, |cluster| cluster.generation.get()));
         // Revisions of different cluster generations are not comparable.
         let other = cluster_generation != 0 && cluster_generation != ours;
         let from = Revision(if other { 0 } else { from_revision });
-        if self.look(|state| state.cluster().is_none()) {
+        if self.read_local(|state| state.cluster().is_none()) {
             return Err(error::not_bootstrapped());
         }
-        self.shows_the_present()?;
+        self.check_map_is_current()?;
         let (at, ()) = self.group().read_stale(|_| ());
         if from > at {
             // S18: a client's map never goes back to an older revision.
@@ -54,7 +54,7 @@ impl Api {
             // Fail before the stream starts if the updates were evicted; the watcher then fetches the full map.
             self.feed().after(from, 0)?;
         }
-        let Some(place) = self.feed().take_place() else {
+        let Some(place) = self.feed().reserve_watcher_slot() else {
             return Err(status::overloaded(
                 "this MDM has reached its limit of map watchers; try another MDM",
                 RETRY_MS,
@@ -66,12 +66,12 @@ impl Api {
     }
 
     /// Fails if this MDM's map may be stale because it has lost contact to the quorum or was removed.
-    fn shows_the_present(&self) -> Result<(), Status> {
-        if self.group().standing() == Standing::Removed {
+    fn check_map_is_current(&self) -> Result<(), Status> {
+        if self.group().member_status() == MemberStatus::Removed {
             let what = "this MDM was removed from the cluster; try another MDM";
             return Err(status::status(Reason::Removed, what));
         }
-        let silence = self.group().silence();
+        let silence = self.group().since_quorum_contact();
         if silence <= MAX_SILENCE {
             return Ok(());
         }

@@ -23,7 +23,7 @@ use crate::api::Api;
 
 /// The maximum number of replies queued for one client. Small, because updates still in the ring are batched and queued
 /// ones are not.
-pub(super) const IN_FLIGHT: usize = 4;
+pub(super) const MAX_QUEUED_REPLIES: usize = 4;
 /// The request size limit; a request holds only a few numbers.
 const REQUEST_BYTES: usize = 4 << 10;
 const WATCH: &str = "/pflex.v1.Map/Watch";
@@ -51,7 +51,7 @@ pub(super) struct Sender {
 }
 
 pub(super) fn channel() -> (Sender, Replies) {
-    let (sender, queue) = mpsc::channel(IN_FLIGHT);
+    let (sender, queue) = mpsc::channel(MAX_QUEUED_REPLIES);
     let end = Arc::default();
     (Sender { queue: sender, end: Arc::clone(&end) }, Replies { queue, end })
 }
@@ -78,16 +78,16 @@ impl Stream for Replies {
 #[derive(Default)]
 struct EncodedCodec;
 
-struct AsItIs;
+struct PassthroughEncoder;
 
 impl Codec for EncodedCodec {
     type Encode = Reply;
     type Decode = WatchRequest;
-    type Encoder = AsItIs;
+    type Encoder = PassthroughEncoder;
     type Decoder = ProstDecoder<WatchRequest>;
 
-    fn encoder(&mut self) -> AsItIs {
-        AsItIs
+    fn encoder(&mut self) -> PassthroughEncoder {
+        PassthroughEncoder
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -95,7 +95,7 @@ impl Codec for EncodedCodec {
     }
 }
 
-impl Encoder for AsItIs {
+impl Encoder for PassthroughEncoder {
     type Item = Reply;
     type Error = Status;
 

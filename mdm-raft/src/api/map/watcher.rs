@@ -13,7 +13,7 @@ use tonic::Status;
 use super::{
     RETRY_MS,
     feed::encode,
-    reply::{IN_FLIGHT, Reply, Sender},
+    reply::{MAX_QUEUED_REPLIES, Reply, Sender},
 };
 use crate::{api::Api, raft::group::Members, state::State, watch::Watched};
 
@@ -22,14 +22,14 @@ use crate::{api::Api, raft::group::Members, state::State, watch::Watched};
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// A client that reads nothing for this long while replies are pending is disconnected. Its host may still answer
 /// pings.
-const STALLED: Duration = Duration::from_secs(5);
-/// The minimum interval between batches of updates to one watcher, plus `GATHER_EACH` per watcher of this MDM. This
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum interval between batches of updates to one watcher, plus `BATCH_INTERVAL_PER_WATCHER` per watcher of this MDM. This
 /// caps an MDM at about 4,000 messages per second for any number of watchers. The first change after a quiet period is
 /// sent at once.
-const GATHER: Duration = Duration::from_millis(20);
-const GATHER_EACH: Duration = Duration::from_micros(250);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+const BATCH_INTERVAL_PER_WATCHER: Duration = Duration::from_micros(250);
 /// The size limit of a batch, well below the 4 MiB default limit of gRPC clients. A single update may exceed it.
-const BUNDLE_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// One client's stream.
 pub(super) struct Watcher {
@@ -38,10 +38,10 @@ pub(super) struct Watcher {
     /// The client has everything up to this revision.
     sent: Revision,
     /// The earliest time for the next batch.
-    rested: Instant,
+    next_batch_at: Instant,
     /// Whether the client is an SDS, which gets volume tree changes without the batching delay.
     is_server: bool,
-    _place: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
 /// Why a stream ends: a status for the client, or `None` to close the stream without one.
@@ -49,22 +49,22 @@ type End = Option<Status>;
 
 impl Watcher {
     pub(super) fn new(sender: Sender, api: Api, from: Revision, is_server: bool, place: OwnedSemaphorePermit) -> Self {
-        Self { sender, api, sent: from, rested: Instant::now(), is_server, _place: place }
+        Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: place }
     }
 
     /// Sends updates until the client disconnects or this MDM shuts down.
     pub(super) async fn run(mut self) {
-        if let Err(Some(end)) = self.follow().await {
+        if let Err(Some(end)) = self.stream_updates().await {
             self.sender.end(end);
         }
     }
 
-    async fn follow(&mut self) -> Result<(), End> {
+    async fn stream_updates(&mut self) -> Result<(), End> {
         let shutdown = self.api.shutdown().clone();
         let mut members = self.api.group().members();
-        let mut turns = self.api.feed().turns();
+        let mut turns = self.api.feed().subscribe();
         if self.sent == Revision(0) {
-            self.list(&members).await?;
+            self.send_full_map(&members).await?;
         }
         let mut progress = tokio::time::interval(PROGRESS_EVERY);
         loop {
@@ -74,19 +74,19 @@ impl Watcher {
                     if turned.is_err() {
                         return Ok(());
                     }
-                    self.rest().await;
+                    self.delay_next_batch().await;
                 },
                 () = self.sender.queue.closed() => return Err(None),
                 _ = progress.tick() => {
-                    self.tell_members(&mut members).await?;
-                    self.api.shows_the_present().map_err(Some)?;
+                    self.send_members(&mut members).await?;
+                    self.api.check_map_is_current().map_err(Some)?;
                 }
                 // Forward at once: if this MDM was removed, it will receive nothing further.
                 changed = members.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
-                    self.tell_members(&mut members).await?;
+                    self.send_members(&mut members).await?;
                 }
                 () = shutdown.cancelled() => {
                     // Send the member list last, so that the client knows which MDMs remain.
@@ -98,26 +98,26 @@ impl Watcher {
         }
     }
 
-    async fn rest(&self) {
+    async fn delay_next_batch(&self) {
         tokio::select! {
-            () = tokio::time::sleep_until(self.rested) => {}
+            () = tokio::time::sleep_until(self.next_batch_at) => {}
             () = self.api.feed().urgent_after(self.sent), if self.is_server => {}
         }
     }
 
-    async fn list(&mut self, members: &Watched<Members>) -> Result<(), End> {
+    async fn send_full_map(&mut self, members: &Watched<Members>) -> Result<(), End> {
         // Taken by reference from a clone: the permit outlives the borrow of `self` below.
         let feed = self.api.feed().clone();
         // Send progress while queued. Otherwise thousands of clients would time out and queue again at another MDM.
         let tell = || self.send(self.progress(&members.get()));
-        let listing = telling_meanwhile(PROGRESS_EVERY, feed.take_listing(), tell).await?;
+        let listing = wait_with_progress(PROGRESS_EVERY, feed.acquire_full_map_permit(), tell).await?;
         let _listing = listing.ok_or(None)?;
-        let full = feed.full(self.api.group()).await;
+        let full = feed.full_map(self.api.group()).await;
         self.sent = full.revision;
         self.send(full.bytes.into()).await?;
         // Hold the permit until the full map has left the queue.
         let queue = self.sender.queue.clone();
-        self.unless_stalled(queue.reserve_many(IN_FLIGHT)).await.map(drop)
+        self.unless_stalled(queue.reserve_many(MAX_QUEUED_REPLIES)).await.map(drop)
     }
 
     /// Sends the ring's updates after `sent`. Updates that arrive meanwhile go into the next batch.
@@ -128,23 +128,24 @@ impl Watcher {
             // Reserve a queue slot before reading the ring, so that all updates that arrive while the client is slow
             // form one batch.
             let place = self.unless_stalled(queue.reserve()).await?;
-            let updates = self.api.feed().after(self.sent, BUNDLE_BYTES).map_err(Some)?;
+            let updates = self.api.feed().after(self.sent, MAX_BATCH_BYTES).map_err(Some)?;
             let Some(newest) = updates.last().map(|update| update.revision) else { return Ok(()) };
             place.send(Reply(updates.into_iter().map(|update| update.bytes).collect()));
             self.sent = newest;
-            self.rested = Instant::now() + GATHER + GATHER_EACH * self.api.feed().watchers();
+            self.next_batch_at =
+                Instant::now() + BATCH_INTERVAL + BATCH_INTERVAL_PER_WATCHER * self.api.feed().watchers();
         }
         Ok(())
     }
 
-    async fn tell_members(&self, members: &mut Watched<Members>) -> Result<(), End> {
+    async fn send_members(&self, members: &mut Watched<Members>) -> Result<(), End> {
         let now = members.get_and_update();
         self.send(self.progress(&now)).await
     }
 
     fn progress(&self, members: &Members) -> Reply {
         let (revision, mdms, mdms_as_of) = (self.sent.get(), members.apis.clone(), members.as_of);
-        let reached = self.api.look(State::reached);
+        let reached = self.api.read_local(State::log_point);
         let reached = HistoryPoint { revision: reached.revision.get(), leadership: reached.leadership.0 };
         encode(Event::Progress(WatchProgress { revision, mdms, mdms_as_of }), Some(reached)).into()
     }
@@ -156,10 +157,10 @@ impl Watcher {
     async fn unless_stalled<T, E>(&self, sending: impl Future<Output = Result<T, E>>) -> Result<T, End> {
         tokio::select! {
             () = self.api.shutdown().cancelled() => Err(None),
-            sent = tokio::time::timeout(STALLED, sending) => match sent {
+            sent = tokio::time::timeout(STALL_TIMEOUT, sending) => match sent {
                 Ok(sent) => sent.map_err(|_| None),
                 Err(_) => {
-                    let seconds = STALLED.as_secs();
+                    let seconds = STALL_TIMEOUT.as_secs();
                     let what = format!("map watch closed: nothing was read for {seconds} s; resume the watch");
                     Err(Some(status::overloaded(what, RETRY_MS)))
                 }
@@ -169,7 +170,7 @@ impl Watcher {
 }
 
 /// Awaits `turn`, calling `tell` at intervals of `every` in the meantime.
-async fn telling_meanwhile<T, Told>(
+async fn wait_with_progress<T, Told>(
     every: Duration,
     turn: impl Future<Output = T>,
     mut tell: impl FnMut() -> Told,
@@ -191,7 +192,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_for_a_turn_hears_of_it_until_it_comes() {
+    async fn a_queued_watcher_gets_progress_messages_until_its_turn() {
         let every = Duration::from_millis(1);
         let (sender, turn) = tokio::sync::oneshot::channel();
         let mut sender = Some(sender);
@@ -203,8 +204,8 @@ mod tests {
             }
             std::future::ready(Ok(()))
         };
-        assert!(matches!(telling_meanwhile(every, turn, tell).await, Ok(Ok("turn"))));
-        let gone = telling_meanwhile(every, std::future::pending::<()>(), || std::future::ready(Err(None))).await;
+        assert!(matches!(wait_with_progress(every, turn, tell).await, Ok(Ok("turn"))));
+        let gone = wait_with_progress(every, std::future::pending::<()>(), || std::future::ready(Err(None))).await;
         assert!(matches!(gone, Err(None)), "nobody waits any more");
     }
 }

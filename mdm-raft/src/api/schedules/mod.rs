@@ -28,7 +28,7 @@ use crate::{
         model::{Calendar, Policy, PolicyId, Volume},
     },
     upkeep::schedules::{
-        Clocks, FAILURE_PREFIX, Failure, Ledger, ledger, next_in_ms, prepare_change, retention, time_zone,
+        Clocks, FAILURE_PREFIX, Failure, RunHistory, ledger, next_in_ms, prepare_change, retention, time_zone,
     },
 };
 
@@ -67,7 +67,7 @@ impl Api {
             self.propose(None, body).await?;
         }
         let id = self.create(request.request, Body::SetPolicy(set)).await?;
-        let row = self.look(|state| self.schedule_rows(state, state.policy(PolicyId(id)).into_iter()).pop());
+        let row = self.read_local(|state| self.schedule_rows(state, state.policy(PolicyId(id)).into_iter()).pop());
         Ok(row.unwrap_or_else(|| pb::Schedule { id, name: request.schedule, ..pb::Schedule::default() }))
     }
 
@@ -75,7 +75,7 @@ impl Api {
         let set = set_policy(request)?;
         let preview = |state: &State| {
             let (old, new) = changed(state, &set)?;
-            let lost = old.map(|old| retention::lost_with(state, old, &new.keep)).unwrap_or_default();
+            let lost = old.map(|old| retention::deleted_by_retention(state, old, &new.keep)).unwrap_or_default();
             Ok(pb::SchedulePreview {
                 deleted_snapshots: lost.iter().take(MAX_PREVIEWED).map(|row| row.name.clone()).collect(),
                 deleted_count: lost.len() as u64,
@@ -114,7 +114,7 @@ impl Api {
     pub(crate) fn failing_schedules(&self) -> Vec<Stall> {
         let failures = self.schedules().failures().clone();
         let finding = |(id, failure): (PolicyId, Failure)| {
-            let object = self.look(|state| Some(format!("schedule {}", state.policy(id)?.name)))?;
+            let object = self.read_local(|state| Some(format!("schedule {}", state.policy(id)?.name)))?;
             let related = failure.volumes.iter().map(|name| format!("volume {name}")).collect();
             Some(Stall { related, ..Stall::warning("schedule", object, failure.why) })
         };
@@ -141,7 +141,7 @@ pub(super) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
 /// The level of a snapshot that belongs to a schedule.
 pub(super) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
     let (policy, _) = retention::owner(state, snapshot)?;
-    let level = retention::member(policy, &Ledger::of(state, policy), snapshot)?.level;
+    let level = retention::scheduled_snapshot(policy, &RunHistory::load(state, policy), snapshot)?.level;
     level.min(policy.keep.len() - 1).try_into().ok()
 }
 
@@ -149,7 +149,7 @@ pub(super) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
 pub(super) fn explain(state: &State, words: &str) -> Option<pb::Explanation> {
     let name = words.trim();
     let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
-    let what = match state.followers(policy.id).count() {
+    let what = match state.volumes_on_policy(policy.id).count() {
         0 => "no volume is assigned; add one with `pflex schedule assign`".to_owned(),
         1 => "1 volume is assigned".to_owned(),
         volumes => format!("{volumes} volumes are assigned"),
@@ -191,6 +191,6 @@ fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Stat
 /// The schedule before and after a command.
 fn changed<'a>(state: &'a State, set: &proto::SetPolicy) -> Result<(Option<&'a Policy>, Policy), Status> {
     let set = proto::SetPolicy { name: state.resolve(EntityKind::Schedule, &set.name), ..set.clone() };
-    let new = state.preview_policy(&set).map_err(|refusal| error::from_refusal(&refusal))?;
+    let new = state.preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;
     Ok((state.policy_by_name(&set.name), new))
 }

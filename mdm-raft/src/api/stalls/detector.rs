@@ -64,7 +64,7 @@ impl Detector {
             stalls.extend(waiting_io(state, *component, &report.waiting, sample.timeout));
             stalls.extend(report.volume_keys.as_ref().and_then(|keys| locked_volumes(state, *component, keys)));
             stalls
-                .extend(report.disk.as_ref().and_then(|disk| short_of_space(state.component_label(*component)?, disk)));
+                .extend(report.disk.as_ref().and_then(|disk| low_disk_space(state.component_label(*component)?, disk)));
         }
         stalls
     }
@@ -131,7 +131,7 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
         return None;
     }
     // IO that waits for an unreachable server is reported with that server.
-    let unreached = state.unreached().filter(|(sdc, _)| sdc.id.get() == client.id);
+    let unreached = state.unreachable_servers().filter(|(sdc, _)| sdc.id.get() == client.id);
     let explained: BTreeSet<VolumeId> = unreached.flat_map(|(_, server)| server.volumes.iter().copied()).collect();
     overdue.retain(|io| !explained.contains(&VolumeId(io.volume_id)));
     let label = |io: &pb::WaitingIo| Some(format!("volume {}", state.volume(VolumeId(io.volume_id))?.name));
@@ -144,7 +144,7 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     Some(Stall { related, ..Stall::warning("IO", state.component_label(client)?, why) })
 }
 
-fn short_of_space(object: String, disk: &pb::DiskShortage) -> Option<Stall> {
+fn low_disk_space(object: String, disk: &pb::DiskShortage) -> Option<Stall> {
     let space = format!("{} of {} free", format_size(disk.free_bytes), format_size(disk.total_bytes));
     let why = if disk.full {
         format!(

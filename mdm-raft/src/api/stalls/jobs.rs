@@ -9,7 +9,7 @@ use crate::{
     liveness::progress::Counters,
     state::{
         State,
-        model::{CutId, JobId, JobKind, JobState},
+        model::{BarrierId, JobId, JobKind, JobState},
     },
 };
 
@@ -21,7 +21,7 @@ pub(super) enum JobKey {
     Scrub(PoolId),
     VolumeMove(VtreeId),
     /// A snapshot, clone, restore or shrink.
-    Barrier(CutId),
+    Barrier(BarrierId),
 }
 
 /// One job in one sample.
@@ -58,10 +58,10 @@ fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>
         // Bytes left rather than bytes sent: a resync that keeps failing and restarting never stops sending.
         let left_bytes = in_pool.map(|(_, resync)| resync.left_bytes).fold(0, u64::saturating_add);
         let sample = JobSample {
-            counters: [job.groups_done, job.groups_left.into(), left_bytes],
+            counters: [job.pgs_done, job.pgs_left.into(), left_bytes],
             object: format!("pool {}", pool.name),
             name: job.kind.to_string(),
-            hint: format!("{} placement groups are left; see `pflex rebuild list`", job.groups_left),
+            hint: format!("{} placement groups are left; see `pflex rebuild list`", job.pgs_left),
         };
         jobs.insert(JobKey::Replicas(job.pool, job.id), sample);
     }
@@ -70,7 +70,7 @@ fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>
 fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
     let reported = api.liveness().faults();
     for pool in state.all_pools() {
-        let Some(scrub) = pool.scrub.filter(|scrub| scrub.runs()) else { continue };
+        let Some(scrub) = pool.scrub.filter(|scrub| scrub.is_running()) else { continue };
         // A scrub yields to resync.
         if state.jobs_of(pool.id).any(|job| !job.is_finished()) {
             continue;
@@ -100,7 +100,7 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
 fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
     for (_, moving) in state.all_moves() {
         let Some(volume) = moving.volumes.first().and_then(|id| state.volume(*id)) else { continue };
-        let reports = api.servers().progress_of(state, moving.to_tree);
+        let reports = api.server_streams().move_progress(state, moving.to_tree);
         let copied_bytes = reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add);
         let done_groups: usize = reports.iter().map(|report| report.done_pgs.len()).sum();
         let trouble = reports.into_iter().map(|report| report.trouble).max().filter(|trouble| !trouble.is_empty());
@@ -112,7 +112,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
         };
         jobs.insert(JobKey::VolumeMove(moving.to_tree), sample);
     }
-    for cut in state.all_cuts() {
+    for cut in state.all_barriers() {
         let Some(volume) = cut.volumes.first().and_then(|first| state.volume(first.volume)) else { continue };
         let sample = JobSample {
             // Constant, because a retry is not progress.

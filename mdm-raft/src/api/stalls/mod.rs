@@ -38,7 +38,7 @@ pub(super) async fn run(api: Api) {
     while api.shutdown().run_until_cancelled(ticks.tick()).await.is_some() {
         now += INTERVAL;
         let leader = api.group().leader().get();
-        let leading = leader.leading.then_some(leader.term);
+        let leading = leader.is_leader.then_some(leader.term);
         if std::mem::replace(&mut term, leading) != leading {
             detector = Detector::default();
         }
@@ -47,7 +47,7 @@ pub(super) async fn run(api: Api) {
             let group = api.group().status();
             let voters = group.matched.iter().filter(|(id, _)| group.voters.iter().any(|voters| voters.contains(id)));
             let members = voters.map(|(id, matched)| (*id, matched.map_or(0, |matched| matched.index))).collect();
-            stalls = api.look(|state| {
+            stalls = api.read_local(|state| {
                 let sample = Sample { last_log: group.last_log.unwrap_or(0), members, ..api.sample(state) };
                 detector.observe(now, state, &sample)
             });
@@ -105,7 +105,7 @@ impl Api {
             timeout: Duration::from_millis(state.settings().get(Setting::HealthStale)),
             map_revision: self.feed().newest().get(),
             maps: servers.chain(clients).collect(),
-            black_holes: self.liveness().streams_without_beats(),
+            black_holes: self.liveness().streams_without_heartbeats(),
             jobs: jobs::sample(self, state),
             reports,
             ..Sample::default()

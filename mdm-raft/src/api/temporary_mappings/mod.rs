@@ -54,8 +54,8 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         let pb::AcquireMappingRequest { request, holder, access } = request.into_inner();
         let (key @ (volume, sdc), holder) = parse(holder.unwrap_or_default());
         let reply = |acquired| Ok(Response::new(pb::AcquireMappingReply { acquired }));
-        self.leading_and_caught_up()?;
-        if self.everyone_applies(SINCE_VERSION).await.is_err() {
+        self.require_caught_up_leader()?;
+        if self.require_command_version(SINCE_VERSION).await.is_err() {
             return reply(false);
         }
         let _changing = self.temporary_mappings().changing.lock().await;
@@ -80,8 +80,8 @@ impl temporary_mappings_server::TemporaryMappings for Api {
 
     async fn renew(&self, request: Request<pb::MappingHolder>) -> Reply<pb::RenewMappingReply> {
         let (key @ (volume, sdc), holder) = parse(request.into_inner());
-        self.leading_and_caught_up()?;
-        if self.look(|state| state.mapping(volume, sdc).is_none()) {
+        self.require_caught_up_leader()?;
+        if self.read_local(|state| state.mapping(volume, sdc).is_none()) {
             return Err(status::status(Reason::NotFound, format!("volume {volume} is not mapped to client {sdc}")));
         }
         self.renew_holder(key, holder);
@@ -90,7 +90,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
 
     async fn release(&self, request: Request<pb::MappingHolder>) -> Reply<pb::ReleaseMappingReply> {
         let (key, holder) = parse(request.into_inner());
-        self.leading_and_caught_up()?;
+        self.require_caught_up_leader()?;
         self.holders().release(key, holder);
         self.remove_if_abandoned(key).await?;
         Ok(Response::new(pb::ReleaseMappingReply {}))
@@ -116,18 +116,18 @@ pub(super) async fn run(api: Api) {
     let mut adopted_in = None;
     while api.shutdown().run_until_cancelled(ticks.tick()).await.is_some() {
         let leader = api.group().leader().get();
-        if !leader.leading {
+        if !leader.is_leader {
             *api.holders() = Holders::default();
             adopted_in = None;
         }
         // Time counts only in ticks in which holders could have renewed, not while this process is frozen or has no quorum.
-        if api.leading_and_caught_up().is_err() || api.look(State::is_recovering) {
+        if api.require_caught_up_leader().is_err() || api.read_local(State::is_recovering) {
             continue;
         }
         if adopted_in.replace(leader.term) != Some(leader.term) {
-            api.look(labelled).into_iter().for_each(|key| api.holders().adopt(key, Instant::now()));
+            api.read_local(labelled).into_iter().for_each(|key| api.holders().adopt(key, Instant::now()));
         }
-        let timeout = Duration::from_millis(api.look(|state| state.settings().get(Setting::HealthStale)));
+        let timeout = Duration::from_millis(api.read_local(|state| state.settings().get(Setting::HealthStale)));
         let abandoned = api.holders().tick(TICK, timeout);
         for key @ (volume, sdc) in abandoned {
             if let Err(error) = api.remove_if_abandoned(key).await {
@@ -156,9 +156,9 @@ impl Api {
             label(state, key).map(|_| key)
         };
         let changing = &self.temporary_mappings().changing;
-        let _changing = if self.look(labelled).is_some() { Some(changing.lock().await) } else { None };
+        let _changing = if self.read_local(labelled).is_some() { Some(changing.lock().await) } else { None };
         let outcome = self.propose_once(request, body).await?;
-        if let Some(key) = self.look(labelled) {
+        if let Some(key) = self.read_local(labelled) {
             self.remove_label(key).await?;
         }
         Ok(outcome)
@@ -187,7 +187,7 @@ impl Api {
 
     fn is_temporary(&self, key: MappingKey) -> bool {
         let value = self.label_value();
-        self.look(|state| label(state, key) == Some(&value))
+        self.read_local(|state| label(state, key) == Some(&value))
     }
 
     fn label_value(&self) -> String {
@@ -195,7 +195,7 @@ impl Api {
     }
 
     async fn remove_label(&self, key: MappingKey) -> Result<(), Status> {
-        if self.look(|state| label(state, key).is_none()) {
+        if self.read_local(|state| label(state, key).is_none()) {
             return Ok(());
         }
         match self.set_label(key, String::new()).await {

@@ -10,20 +10,20 @@ use pflex_proto::ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId}
 
 use super::{
     StreamId,
-    brake::{Belief, Brake, TooMany},
-    device::{DeviceEntry, HeardDevice, HeardScrub, Refused, Resync},
-    slow::Disk,
+    brake::{GuardDecision, MassFailure, MassFailureGuard},
+    device::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
+    slow::DiskLatency,
 };
 use crate::state::{
-    Room,
+    DeviceSpace,
     model::{DeviceFaults, Setting, Settings},
 };
 
 /// The SDS heartbeat interval.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the statistics in a heartbeat stay valid.
-const RESYNC_GOOD: Duration = Duration::from_secs(5);
+const STATS_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// A server whose heartbeats are dropped opens a new stream every few seconds. After this long without one it is simply
 /// down.
@@ -33,91 +33,91 @@ const REOPENS_WITHIN: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Thresholds {
     /// Heartbeat timeout after which an SDS is declared down. Also the grace period of a new leader.
-    pub(super) silence: Duration,
+    pub(super) heartbeat_timeout: Duration,
     /// Delay before a broken stream plus a refused connection count as death, so that a process has time to reconnect.
-    pub(super) refused: Duration,
+    pub(super) refused_delay: Duration,
     /// A device with pending IO and no completion for this long is declared down (S23). The default is generous,
     /// because a wrong verdict on a busy disk costs a resync.
-    pub(super) stalled: Duration,
+    pub(super) stall_timeout: Duration,
     /// Whether a broken stream plus a refused connection count as proof of death (S8).
-    pub(super) proof: bool,
+    pub(super) refused_is_proof: bool,
 }
 
 impl Thresholds {
-    pub(crate) fn of(settings: &Settings) -> Self {
+    pub(crate) fn from_settings(settings: &Settings) -> Self {
         let ms = |setting| Duration::from_millis(settings.get(setting));
         Self {
-            silence: ms(Setting::LivenessSilence),
-            refused: ms(Setting::LivenessRefused),
-            stalled: ms(Setting::DeviceStall),
-            proof: settings.get(Setting::ProofOfDeath) != 0,
+            heartbeat_timeout: ms(Setting::LivenessSilence),
+            refused_delay: ms(Setting::LivenessRefused),
+            stall_timeout: ms(Setting::DeviceStall),
+            refused_is_proof: settings.get(Setting::ProofOfDeath) != 0,
         }
     }
 }
 
 /// A gap this long between scans means that the leader itself was paused, so missed heartbeats prove nothing.
-const SLEPT: Duration = Duration::from_secs(1);
+const LEADER_PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// A validated heartbeat.
 #[derive(Clone, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct ParsedHeartbeat {
     pub(crate) sds: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) applied: Revision,
     /// The SDS can verify tokens with every generation of the secret up to this one.
     pub(crate) newest_key: KeyId,
-    pub(crate) devices: Vec<HeardDevice>,
+    pub(crate) devices: Vec<DeviceHeartbeat>,
     /// How long the SDS has had no reply from the leader; zero if replies arrive.
     pub(crate) unanswered: Duration,
 }
 
 /// An SDS as recorded in the replicated state.
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
+pub(crate) struct RegisteredSds {
     pub(crate) sds: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) alive: bool,
     /// Placement groups are waiting for unflushed writes that this SDS may still have (S2).
-    pub(crate) awaited: bool,
+    pub(crate) is_awaited: bool,
     /// Each device with its current incarnation and whether it is in service.
     pub(crate) devices: Vec<(DeviceId, Incarnation, bool)>,
     /// The SDS is flapping and within its readmission delay (S23).
-    pub(crate) kept_out: bool,
+    pub(crate) is_damped: bool,
     /// The devices that are within their readmission delay.
-    pub(crate) devices_kept_out: Vec<DeviceId>,
+    pub(crate) damped_devices: Vec<DeviceId>,
 }
 
 /// A failure detection result for one SDS process.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum LivenessVerdict {
     /// The whole SDS is down.
-    Lost { sds: SdsId, process: ProcessId, proven: bool, why: String },
+    Down { sds: SdsId, process: ProcessId, proven: bool, why: String },
     /// Only these devices are down.
-    DevicesLost { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)>, why: String },
+    DevicesDown { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)>, why: String },
     /// The SDS or these devices are back.
     Returned { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)> },
 }
 
 /// Whether a registered process is alive, as far as this leader knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lives {
+pub(crate) enum ProcessStatus {
     /// The stream is open; the value is the time since the last heartbeat.
-    Yes(Duration),
+    Alive(Duration),
     /// This leader has not been in office long enough to have received a heartbeat.
-    NotKnownYet,
+    Unknown,
     /// The stream broke or heartbeats timed out.
-    No,
+    Dead,
 }
 
 /// The result of one scan of all SDSs.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct ScanResult {
     /// Verdicts to propose now.
-    pub(crate) verdicts: Vec<Verdict>,
+    pub(crate) verdicts: Vec<LivenessVerdict>,
     /// Set while the mass-failure guard holds back timeout verdicts.
-    pub(crate) held: Option<TooMany>,
+    pub(crate) held: Option<MassFailure>,
     /// The hold started with this scan, so leadership should be transferred.
-    pub(crate) doubts: bool,
+    pub(crate) should_transfer: bool,
 }
 
 /// The heartbeat state of one SDS process.
@@ -125,9 +125,9 @@ pub(crate) struct Findings {
 struct Entry {
     process: ProcessId,
     /// When the link was last known to work in both directions.
-    last_heard: Instant,
+    last_contact: Instant,
     /// A heartbeat arrived during this leadership.
-    heard: bool,
+    has_heartbeat: bool,
     stream: Option<StreamId>,
     /// When the SDS first and last opened a stream since its last heartbeat.
     opened: Option<(Instant, Instant)>,
@@ -136,7 +136,7 @@ struct Entry {
     /// The control port refused a connection after the stream broke.
     refused: bool,
     /// The process announced its shutdown, so heartbeats still in flight are ignored.
-    left: bool,
+    has_shut_down: bool,
     applied: Revision,
     newest_key: KeyId,
     devices: BTreeMap<DeviceId, DeviceEntry>,
@@ -146,7 +146,7 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     entries: BTreeMap<SdsId, Entry>,
-    brake: Brake,
+    guard: MassFailureGuard,
     last_tick: Option<Instant>,
 }
 
@@ -157,25 +157,25 @@ impl Tracker {
     }
 
     /// Records a heartbeat.
-    pub(super) fn beat(&mut self, now: Instant, stream: StreamId, heard: &Heard) {
-        let entry = self.entries.entry(heard.sds).or_insert_with(|| Entry::new(heard.process, now));
-        if entry.process != heard.process {
-            *entry = Entry::new(heard.process, now);
+    pub(super) fn record_heartbeat(&mut self, now: Instant, stream: StreamId, heartbeat: &ParsedHeartbeat) {
+        let entry = self.entries.entry(heartbeat.sds).or_insert_with(|| Entry::new(heartbeat.process, now));
+        if entry.process != heartbeat.process {
+            *entry = Entry::new(heartbeat.process, now);
         }
-        if entry.left {
+        if entry.has_shut_down {
             return;
         }
         // On a one-way link the SDS receives no map or configurations, so it counts as silent since its last reply.
-        entry.last_heard = now.checked_sub(heard.unanswered).unwrap_or(now);
-        entry.heard = true;
+        entry.last_contact = now.checked_sub(heartbeat.unanswered).unwrap_or(now);
+        entry.has_heartbeat = true;
         entry.stream = Some(stream);
         entry.opened = None;
         entry.broken = None;
         entry.refused = false;
-        entry.applied = entry.applied.max(heard.applied);
-        entry.newest_key = heard.newest_key;
-        entry.devices.retain(|id, _| heard.devices.iter().any(|device| device.device == *id));
-        for device in &heard.devices {
+        entry.applied = entry.applied.max(heartbeat.applied);
+        entry.newest_key = heartbeat.newest_key;
+        entry.devices.retain(|id, _| heartbeat.devices.iter().any(|device| device.device == *id));
+        for device in &heartbeat.devices {
             entry.devices.entry(device.device).or_insert_with(|| DeviceEntry::new(device, now)).update(device, now);
         }
     }
@@ -189,9 +189,10 @@ impl Tracker {
 
     /// Returns the servers that keep opening streams on which no heartbeat arrives: small packets pass, padded ones do
     /// not.
-    pub(super) fn streams_without_beats(&self, now: Instant) -> Vec<SdsId> {
+    pub(super) fn streams_without_heartbeats(&self, now: Instant) -> Vec<SdsId> {
         let reopens = |(first, last): (Instant, Instant)| {
-            last.saturating_duration_since(first) >= BEAT && now.saturating_duration_since(last) < REOPENS_WITHIN
+            last.saturating_duration_since(first) >= HEARTBEAT_INTERVAL
+                && now.saturating_duration_since(last) < REOPENS_WITHIN
         };
         self.entries.iter().filter(|(_, entry)| entry.opened.is_some_and(reopens)).map(|(sds, _)| *sds).collect()
     }
@@ -205,10 +206,10 @@ impl Tracker {
     }
 
     /// Records that a process announced its shutdown.
-    pub(super) fn left(&mut self, now: Instant, sds: SdsId, process: ProcessId) {
+    pub(super) fn record_shutdown(&mut self, now: Instant, sds: SdsId, process: ProcessId) {
         let entry = self.entries.entry(sds).or_insert_with(|| Entry::new(process, now));
         if entry.process == process {
-            (entry.left, entry.stream) = (true, None);
+            (entry.has_shut_down, entry.stream) = (true, None);
             entry.broken.get_or_insert(now);
         }
     }
@@ -220,7 +221,7 @@ impl Tracker {
     }
 
     /// Records that the control port refused a connection.
-    pub(super) fn refused(&mut self, sds: SdsId, process: ProcessId) {
+    pub(super) fn record_connection_refused(&mut self, sds: SdsId, process: ProcessId) {
         if let Some(entry) = self.entries.get_mut(&sds).filter(|e| e.process == process && e.broken.is_some()) {
             entry.refused = true;
         }
@@ -228,33 +229,40 @@ impl Tracker {
 
     /// Returns the time since an SDS's last heartbeat, or `None` if there was none during this leadership.
     pub(super) fn silence(&self, now: Instant, sds: SdsId) -> Option<Duration> {
-        let entry = self.entries.get(&sds).filter(|entry| entry.heard)?;
-        Some(now.saturating_duration_since(entry.last_heard))
+        let entry = self.entries.get(&sds).filter(|entry| entry.has_heartbeat)?;
+        Some(now.saturating_duration_since(entry.last_contact))
     }
 
     /// Returns whether an SDS process is alive, using `silence` as the heartbeat timeout.
-    pub(super) fn lives(&self, now: Instant, sds: SdsId, process: ProcessId, silence: Duration) -> Lives {
+    pub(super) fn process_status(
+        &self,
+        now: Instant,
+        sds: SdsId,
+        process: ProcessId,
+        silence: Duration,
+    ) -> ProcessStatus {
         let Some(entry) = self.entries.get(&sds).filter(|entry| entry.process == process) else {
-            return Lives::NotKnownYet;
+            return ProcessStatus::Unknown;
         };
-        let quiet = now.saturating_duration_since(entry.last_heard);
-        match (entry.heard, entry.stream) {
-            _ if quiet >= silence || entry.broken.is_some() => Lives::No,
-            (false, _) => Lives::NotKnownYet,
-            (true, Some(_)) => Lives::Yes(quiet),
-            (true, None) => Lives::No,
+        let quiet = now.saturating_duration_since(entry.last_contact);
+        match (entry.has_heartbeat, entry.stream) {
+            _ if quiet >= silence || entry.broken.is_some() => ProcessStatus::Dead,
+            (false, _) => ProcessStatus::Unknown,
+            (true, Some(_)) => ProcessStatus::Alive(quiet),
+            (true, None) => ProcessStatus::Dead,
         }
     }
 
     /// Returns the entries with a recent heartbeat.
-    fn heard_lately(&self, now: Instant) -> impl Iterator<Item = &Entry> {
-        self.entries.values().filter(move |entry| now.saturating_duration_since(entry.last_heard) < RESYNC_GOOD)
+    fn recent_entries(&self, now: Instant) -> impl Iterator<Item = &Entry> {
+        self.entries.values().filter(move |entry| now.saturating_duration_since(entry.last_contact) < STATS_VALID_FOR)
     }
 
     /// Returns the recently reported resync progress of each device that has any.
     pub(super) fn resync(&self, now: Instant) -> BTreeMap<DeviceId, Resync> {
-        let heard = self.heard_lately(now);
-        let devices = heard.flat_map(|entry| &entry.devices).filter(|(_, device)| device.resync != Resync::default());
+        let heartbeat = self.recent_entries(now);
+        let devices =
+            heartbeat.flat_map(|entry| &entry.devices).filter(|(_, device)| device.resync != Resync::default());
         devices.map(|(id, device)| (*id, device.resync)).collect()
     }
 
@@ -266,51 +274,57 @@ impl Tracker {
     }
 
     /// Returns the last reported latency counters of each disk.
-    pub(super) fn disks(&self) -> BTreeMap<DeviceId, Disk> {
-        let devices = self.entries.values().filter(|entry| entry.heard).flat_map(|entry| &entry.devices);
+    pub(super) fn disks(&self) -> BTreeMap<DeviceId, DiskLatency> {
+        let devices = self.entries.values().filter(|entry| entry.has_heartbeat).flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, device.disk())).collect()
     }
 
     /// Returns the recently reported fault counters and scrub progress of each device.
-    pub(super) fn faults(&self, now: Instant) -> BTreeMap<DeviceId, (DeviceFaults, HeardScrub)> {
-        let heard = self.heard_lately(now);
-        let devices = heard.flat_map(|entry| &entry.devices);
+    pub(super) fn faults(&self, now: Instant) -> BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)> {
+        let heartbeat = self.recent_entries(now);
+        let devices = heartbeat.flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, (device.faults, device.scrub))).collect()
     }
 
     /// Returns the recently reported free space of each device.
-    pub(super) fn rooms(&self, now: Instant) -> BTreeMap<DeviceId, Room> {
-        let heard = self.heard_lately(now);
-        heard.flat_map(|entry| &entry.devices).filter_map(|(id, device)| Some((*id, device.room?))).collect()
+    pub(super) fn free_space(&self, now: Instant) -> BTreeMap<DeviceId, DeviceSpace> {
+        let heartbeat = self.recent_entries(now);
+        heartbeat.flat_map(|entry| &entry.devices).filter_map(|(id, device)| Some((*id, device.space?))).collect()
     }
 
     /// Returns the replicas that primaries recently failed to resync because the target device is full.
-    pub(super) fn no_room(&self, now: Instant) -> Refused {
-        let heard = self.heard_lately(now);
-        heard.flat_map(|entry| entry.devices.values()).flat_map(|device| device.no_room.iter().copied()).collect()
+    pub(super) fn no_space(&self, now: Instant) -> NoSpaceReplicas {
+        let heartbeat = self.recent_entries(now);
+        heartbeat.flat_map(|entry| entry.devices.values()).flat_map(|device| device.no_space.iter().copied()).collect()
     }
 
     /// Returns the map revision that an SDS process has applied, if it has sent a heartbeat.
     pub(super) fn applied(&self, sds: SdsId, process: ProcessId) -> Option<Revision> {
-        self.entries.get(&sds).filter(|entry| entry.process == process && entry.heard).map(|entry| entry.applied)
+        self.entries
+            .get(&sds)
+            .filter(|entry| entry.process == process && entry.has_heartbeat)
+            .map(|entry| entry.applied)
     }
 
     /// Returns the newest generation of the secret that an SDS process has reported during this leadership.
     pub(super) fn newest_key(&self, sds: SdsId, process: ProcessId) -> Option<KeyId> {
-        self.entries.get(&sds).filter(|entry| entry.process == process && entry.heard).map(|entry| entry.newest_key)
+        self.entries
+            .get(&sds)
+            .filter(|entry| entry.process == process && entry.has_heartbeat)
+            .map(|entry| entry.newest_key)
     }
 
-    /// Scans the registered SDSs and returns the verdicts. `second_look` means that the previous leader triggered the
+    /// Scans the registered SDSs and returns the verdicts. `is_confirming` means that the previous leader triggered the
     /// mass-failure guard and handed over: any number of SDSs that have not reached this leader either are declared
     /// down.
-    pub(crate) fn findings(
+    pub(crate) fn scan(
         &mut self,
         now: Instant,
-        known: &[Known],
+        known: &[RegisteredSds],
         thresholds: &Thresholds,
-        second_look: bool,
-    ) -> Findings {
-        let slept = self.last_tick.is_some_and(|last| now.saturating_duration_since(last) > SLEPT);
+        is_confirming: bool,
+    ) -> ScanResult {
+        let slept = self.last_tick.is_some_and(|last| now.saturating_duration_since(last) > LEADER_PAUSE_THRESHOLD);
         self.last_tick = Some(now);
         let registered: BTreeSet<SdsId> = known.iter().map(|row| row.sds).collect();
         self.entries.retain(|sds, _| registered.contains(sds));
@@ -322,33 +336,34 @@ impl Tracker {
                 *entry = Entry::new(row.process, now);
             }
             if slept {
-                entry.last_heard = now;
-                entry.devices.values_mut().for_each(|device| device.excused(now));
+                entry.last_contact = now;
+                entry.devices.values_mut().for_each(|device| device.reset_stall_timer(now));
             }
-            if row.awaited && !entry.heard && entry.silent(now, thresholds) {
+            if row.is_awaited && !entry.has_heartbeat && entry.has_timed_out(now, thresholds) {
                 // The process ended before this leadership began, so there is no stream that could break.
                 entry.broken.get_or_insert(now);
             }
-            if row.alive && !entry.proven_dead(now, thresholds) {
-                if entry.silent(now, thresholds) && (entry.heard || !second_look) {
+            if row.alive && !entry.is_proven_dead(now, thresholds) {
+                if entry.has_timed_out(now, thresholds) && (entry.has_heartbeat || !is_confirming) {
                     silent.insert(row.sds);
                 }
-                if entry.doubtful(now, thresholds) {
+                if entry.is_near_timeout(now, thresholds) {
                     doubtful.insert(row.sds);
                 }
             }
             verdicts.extend(entry.verdict(now, row, thresholds));
         }
         let alive = known.iter().filter(|row| row.alive).map(|row| row.sds).collect();
-        let too_many = self.brake.look(now, thresholds.silence, &doubtful, &alive);
+        let too_many = self.guard.detect(now, thresholds.heartbeat_timeout, &doubtful, &alive);
         let Some(too_many) = too_many.filter(|_| !silent.is_empty()) else {
-            return Findings { verdicts, held: None, doubts: false };
+            return ScanResult { verdicts, held: None, should_transfer: false };
         };
-        match self.brake.doubt(now) {
-            Belief::Lost => Findings { verdicts, held: None, doubts: false },
-            belief @ (Belief::Doubted | Belief::DoubtedNow) => {
-                verdicts.retain(|verdict| !matches!(verdict, Verdict::Lost { sds, .. } if silent.contains(sds)));
-                Findings { verdicts, held: Some(too_many), doubts: belief == Belief::DoubtedNow }
+        match self.guard.decide(now) {
+            GuardDecision::DeclareDown => ScanResult { verdicts, held: None, should_transfer: false },
+            belief @ (GuardDecision::KeepHolding | GuardDecision::StartHold) => {
+                verdicts
+                    .retain(|verdict| !matches!(verdict, LivenessVerdict::Down { sds, .. } if silent.contains(sds)));
+                ScanResult { verdicts, held: Some(too_many), should_transfer: belief == GuardDecision::StartHold }
             }
         }
     }
@@ -358,46 +373,47 @@ impl Entry {
     fn new(process: ProcessId, now: Instant) -> Self {
         Self {
             process,
-            last_heard: now,
-            heard: false,
+            last_contact: now,
+            has_heartbeat: false,
             stream: None,
             opened: None,
             broken: None,
             refused: false,
-            left: false,
+            has_shut_down: false,
             applied: Revision(0),
             newest_key: KeyId(0),
             devices: BTreeMap::new(),
         }
     }
 
-    fn verdict(&self, now: Instant, row: &Known, thresholds: &Thresholds) -> Option<Verdict> {
+    fn verdict(&self, now: Instant, row: &RegisteredSds, thresholds: &Thresholds) -> Option<LivenessVerdict> {
         let (sds, process) = (row.sds, self.process);
         if row.alive
-            && let Some(why) = self.lost(now, thresholds)
+            && let Some(why) = self.down_reason(now, thresholds)
         {
-            return Some(Verdict::Lost { sds, process, proven: self.proven_dead(now, thresholds), why });
+            return Some(LivenessVerdict::Down { sds, process, proven: self.is_proven_dead(now, thresholds), why });
         }
-        if row.awaited && self.proven_dead(now, thresholds) {
+        if row.is_awaited && self.is_proven_dead(now, thresholds) {
             let why = "its process exited, and writes that were only in its memory are lost".to_owned();
-            return Some(Verdict::Lost { sds, process, proven: true, why });
+            return Some(LivenessVerdict::Down { sds, process, proven: true, why });
         }
-        if self.stream.is_none() || self.silent(now, thresholds) {
+        if self.stream.is_none() || self.has_timed_out(now, thresholds) {
             return None;
         }
-        let sick = |device: &(DeviceId, Incarnation, bool)| self.sick(now, device.0, device.1, thresholds);
-        let welcome = |device: &DeviceId| !row.devices_kept_out.contains(device);
+        let sick =
+            |device: &(DeviceId, Incarnation, bool)| self.device_down_reason(now, device.0, device.1, thresholds);
+        let welcome = |device: &DeviceId| !row.damped_devices.contains(device);
         if !row.alive {
-            if row.kept_out {
+            if row.is_damped {
                 return None;
             }
             let well = row.devices.iter().filter(|d| welcome(&d.0) && self.has_open(d.0, d.1) && sick(d).is_none());
-            return Some(Verdict::Returned { sds, process, devices: well.map(|d| (d.0, d.1)).collect() });
+            return Some(LivenessVerdict::Returned { sds, process, devices: well.map(|d| (d.0, d.1)).collect() });
         }
         let lost: Vec<_> = row.devices.iter().filter(|d| d.2).filter_map(|d| Some((d.0, d.1, sick(d)?))).collect();
         if let Some((_, _, why)) = lost.first() {
             let (why, devices) = (why.clone(), lost.iter().map(|d| (d.0, d.1)).collect());
-            return Some(Verdict::DevicesLost { sds, process, devices, why });
+            return Some(LivenessVerdict::DevicesDown { sds, process, devices, why });
         }
         let well: Vec<_> = row
             .devices
@@ -405,32 +421,32 @@ impl Entry {
             .filter(|d| !d.2 && welcome(&d.0) && self.has_open(d.0, d.1) && sick(d).is_none())
             .map(|d| (d.0, d.1))
             .collect();
-        (!well.is_empty()).then_some(Verdict::Returned { sds, process, devices: well })
+        (!well.is_empty()).then_some(LivenessVerdict::Returned { sds, process, devices: well })
     }
 
-    fn silent(&self, now: Instant, thresholds: &Thresholds) -> bool {
-        now.saturating_duration_since(self.last_heard) >= thresholds.silence
+    fn has_timed_out(&self, now: Instant, thresholds: &Thresholds) -> bool {
+        now.saturating_duration_since(self.last_contact) >= thresholds.heartbeat_timeout
     }
 
     /// Returns whether an SDS is close to its timeout. Servers that fail together time out up to one heartbeat interval
     /// apart, so without this the first would be judged alone.
-    fn doubtful(&self, now: Instant, thresholds: &Thresholds) -> bool {
-        let quiet = now.saturating_duration_since(self.last_heard);
-        quiet >= thresholds.silence.saturating_sub(BEAT).max(thresholds.silence / 2)
+    fn is_near_timeout(&self, now: Instant, thresholds: &Thresholds) -> bool {
+        let quiet = now.saturating_duration_since(self.last_contact);
+        quiet >= thresholds.heartbeat_timeout.saturating_sub(HEARTBEAT_INTERVAL).max(thresholds.heartbeat_timeout / 2)
     }
 
     /// Returns whether the stream broke and the control port refuses connections (S8).
-    fn proven_dead(&self, now: Instant, thresholds: &Thresholds) -> bool {
-        let broken = self.broken.filter(|_| self.refused && thresholds.proof);
-        broken.is_some_and(|since| now.saturating_duration_since(since) >= thresholds.refused)
+    fn is_proven_dead(&self, now: Instant, thresholds: &Thresholds) -> bool {
+        let broken = self.broken.filter(|_| self.refused && thresholds.refused_is_proof);
+        broken.is_some_and(|since| now.saturating_duration_since(since) >= thresholds.refused_delay)
     }
 
     /// Returns why the whole SDS is down, or `None` if it is not.
-    fn lost(&self, now: Instant, thresholds: &Thresholds) -> Option<String> {
-        if self.proven_dead(now, thresholds) {
+    fn down_reason(&self, now: Instant, thresholds: &Thresholds) -> Option<String> {
+        if self.is_proven_dead(now, thresholds) {
             Some("connection refused".to_owned())
-        } else if self.silent(now, thresholds) {
-            Some(format!("no heartbeat for {}", format_duration(thresholds.silence)))
+        } else if self.has_timed_out(now, thresholds) {
+            Some(format!("no heartbeat for {}", format_duration(thresholds.heartbeat_timeout)))
         } else {
             None
         }
@@ -441,7 +457,7 @@ impl Entry {
     }
 
     /// Returns why a device is down, or `None` if it is healthy or absent from the heartbeat.
-    fn sick(
+    fn device_down_reason(
         &self,
         now: Instant,
         device: DeviceId,
@@ -449,7 +465,7 @@ impl Entry {
         thresholds: &Thresholds,
     ) -> Option<String> {
         let entry = self.devices.get(&device).filter(|entry| entry.incarnation == incarnation)?;
-        entry.sick(now, thresholds.stalled).map(|why| format!("device {device} {why}"))
+        entry.failure_reason(now, thresholds.stall_timeout).map(|why| format!("device {device} {why}"))
     }
 }
 

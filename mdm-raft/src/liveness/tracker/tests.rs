@@ -10,27 +10,27 @@ fn process(n: u8) -> ProcessId {
     ProcessId::from_bytes([n; 16])
 }
 
-fn known(alive: bool) -> Vec<Known> {
-    vec![Known {
+fn registered_sds(alive: bool) -> Vec<RegisteredSds> {
+    vec![RegisteredSds {
         sds: SdsId(1),
         process: process(1),
         alive,
-        awaited: false,
+        is_awaited: false,
         devices: vec![(DeviceId(1), Incarnation(1), alive)],
-        kept_out: false,
-        devices_kept_out: Vec::new(),
+        is_damped: false,
+        damped_devices: Vec::new(),
     }]
 }
 
 #[test]
-fn the_pace_of_resync_is_read_from_beats_and_forgotten_with_them() {
+fn the_resync_rate_comes_from_heartbeats_and_expires_with_them() {
     let start = Instant::now();
     let at = |s: u64| start + Duration::from_secs(s);
     let mut tracker = Tracker::default();
     let mut beat = |s, left, sent| {
-        let mut heard = heard(0, false);
+        let mut heard = parsed_heartbeat(0, false);
         heard.devices[0].resync = (left, sent);
-        tracker.beat(at(s), ONE, &heard);
+        tracker.record_heartbeat(at(s), ONE, &heard);
         tracker.resync(at(s)).get(&DeviceId(1)).map(|resync| (resync.left_bytes, resync.bytes_per_second))
     };
     assert_eq!(beat(0, 0, 5_000), None, "what it sent to others before is not of now");
@@ -42,8 +42,8 @@ fn the_pace_of_resync_is_read_from_beats_and_forgotten_with_them() {
     assert!(tracker.resync(at(60)).is_empty(), "old news are none");
 }
 
-fn heard(completed_ios: u64, waiting: bool) -> Heard {
-    let device = HeardDevice {
+fn parsed_heartbeat(completed_ios: u64, waiting: bool) -> ParsedHeartbeat {
+    let device = DeviceHeartbeat {
         device: DeviceId(1),
         incarnation: Incarnation(1),
         completed_ios,
@@ -52,12 +52,12 @@ fn heard(completed_ios: u64, waiting: bool) -> Heard {
         resync: (0, 0),
         disk: (0, 0),
         faults: DeviceFaults::default(),
-        scrub: HeardScrub::default(),
+        scrub: ReportedScrub::default(),
         journal_groups: 0,
-        no_room: Vec::new(),
-        room: None,
+        no_space: Vec::new(),
+        space: None,
     };
-    Heard {
+    ParsedHeartbeat {
         sds: SdsId(1),
         process: process(1),
         applied: Revision(5),
@@ -68,147 +68,164 @@ fn heard(completed_ios: u64, waiting: bool) -> Heard {
 }
 
 #[test]
-fn who_said_that_it_stops_is_not_taken_back_by_a_beat_that_was_on_its_way() {
+fn a_heartbeat_in_flight_does_not_undo_an_announced_shutdown() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    tracker.beat(start, ONE, &heard(0, false));
-    tracker.left(start, SdsId(1), process(1));
-    tracker.beat(start, ONE, &heard(0, false));
-    let thresholds = Thresholds::of(&Settings::default());
-    assert_eq!(tracker.findings(start, &known(false), &thresholds, false).verdicts, []);
-    tracker.beat(start, ONE, &Heard { process: process(2), ..heard(0, false) });
-    let restarted = vec![Known { process: process(2), ..known(false).remove(0) }];
-    assert_eq!(tracker.findings(start, &restarted, &thresholds, false).verdicts.len(), 1, "its next process is heard");
+    tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
+    tracker.record_shutdown(start, SdsId(1), process(1));
+    tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
+    let thresholds = Thresholds::from_settings(&Settings::default());
+    assert_eq!(tracker.scan(start, &registered_sds(false), &thresholds, false).verdicts, []);
+    tracker.record_heartbeat(start, ONE, &ParsedHeartbeat { process: process(2), ..parsed_heartbeat(0, false) });
+    let restarted = vec![RegisteredSds { process: process(2), ..registered_sds(false).remove(0) }];
+    assert_eq!(tracker.scan(start, &restarted, &thresholds, false).verdicts.len(), 1, "its next process is heard");
 }
 
 #[test]
-fn the_end_of_who_said_that_it_stops_is_proven_when_groups_wait_for_its_memory() {
+fn death_after_a_shutdown_is_proven_when_pgs_wait_for_unflushed_writes() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let thresholds = Thresholds::of(&Settings::default());
-    let awaited = [Known { awaited: true, ..known(false).remove(0) }];
+    let thresholds = Thresholds::from_settings(&Settings::default());
+    let awaited = [RegisteredSds { is_awaited: true, ..registered_sds(false).remove(0) }];
     for heard_by_this_leader in [true, false] {
         let mut tracker = Tracker::default();
         let mut now = 0;
         if heard_by_this_leader {
-            tracker.beat(at(now), ONE, &heard(0, false));
-            tracker.left(at(now), SdsId(1), process(1));
+            tracker.record_heartbeat(at(now), ONE, &parsed_heartbeat(0, false));
+            tracker.record_shutdown(at(now), SdsId(1), process(1));
         } else {
             // Twenty times a second, or the leader would take itself for asleep.
             while tracker.to_probe().is_empty() {
-                assert_eq!(tracker.findings(at(now), &awaited, &thresholds, false).verdicts, []);
+                assert_eq!(tracker.scan(at(now), &awaited, &thresholds, false).verdicts, []);
                 now += 50;
                 assert!(now < 10_000, "it is never asked");
             }
         }
         assert_eq!(tracker.to_probe(), [(SdsId(1), process(1))]);
-        tracker.refused(SdsId(1), process(1));
+        tracker.record_connection_refused(SdsId(1), process(1));
         now += 200;
-        assert_eq!(tracker.findings(at(now), &known(false), &thresholds, false).verdicts, [], "nobody waits for it");
-        let verdicts = tracker.findings(at(now), &awaited, &thresholds, false).verdicts;
-        assert!(matches!(verdicts[..], [Verdict::Lost { proven: true, .. }]), "{verdicts:?}");
+        assert_eq!(
+            tracker.scan(at(now), &registered_sds(false), &thresholds, false).verdicts,
+            [],
+            "nobody waits for it"
+        );
+        let verdicts = tracker.scan(at(now), &awaited, &thresholds, false).verdicts;
+        assert!(matches!(verdicts[..], [LivenessVerdict::Down { proven: true, .. }]), "{verdicts:?}");
     }
 }
 
 #[test]
-fn the_room_of_a_device_is_what_its_last_beat_said() {
+fn free_space_comes_from_the_last_heartbeat() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    let room = |free| Room { free: ByteCount(free), of: ByteCount(100), used: ByteCount(100 - free) };
+    let room = |free| DeviceSpace { free: ByteCount(free), usable: ByteCount(100), used: ByteCount(100 - free) };
     for free in [100, 40] {
-        let mut heard = heard(0, false);
-        heard.devices[0].room = Some(room(free));
-        tracker.beat(start, ONE, &heard);
-        assert_eq!(tracker.rooms(start), BTreeMap::from([(DeviceId(1), room(free))]));
+        let mut heard = parsed_heartbeat(0, false);
+        heard.devices[0].space = Some(room(free));
+        tracker.record_heartbeat(start, ONE, &heard);
+        assert_eq!(tracker.free_space(start), BTreeMap::from([(DeviceId(1), room(free))]));
     }
-    assert!(tracker.rooms(start + Duration::from_secs(60)).is_empty(), "old news are none");
+    assert!(tracker.free_space(start + Duration::from_secs(60)).is_empty(), "old news are none");
 }
 
 #[test]
-fn who_is_heard_and_does_not_hear_is_silent_since_it_heard() {
+fn a_one_way_link_times_out_from_the_last_reply_received() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut tracker = Tracker::default();
-    tracker.beat(at(0), ONE, &heard(0, false));
-    tracker.beat(at(1_000), ONE, &heard(0, false));
+    tracker.record_heartbeat(at(0), ONE, &parsed_heartbeat(0, false));
+    tracker.record_heartbeat(at(1_000), ONE, &parsed_heartbeat(0, false));
     assert_eq!(tracker.silence(at(1_000), SdsId(1)), Some(Duration::ZERO));
-    tracker.beat(at(1_140), ONE, &Heard { unanswered: Duration::from_millis(1_140), ..heard(0, false) });
+    tracker.record_heartbeat(
+        at(1_140),
+        ONE,
+        &ParsedHeartbeat { unanswered: Duration::from_millis(1_140), ..parsed_heartbeat(0, false) },
+    );
     assert_eq!(tracker.silence(at(1_200), SdsId(1)), Some(Duration::from_millis(1_200)));
-    tracker.beat(at(2_000), ONE, &heard(0, false));
+    tracker.record_heartbeat(at(2_000), ONE, &parsed_heartbeat(0, false));
     assert_eq!(tracker.silence(at(2_000), SdsId(1)), Some(Duration::ZERO), "the answer was only late");
 }
 
 #[test]
-fn a_process_lives_as_long_as_it_beats_and_its_end_is_known_at_once() {
+fn a_process_is_alive_while_it_sends_heartbeats_and_its_exit_is_seen_at_once() {
     let start = Instant::now();
     let at = |ms: u64| start + Duration::from_millis(ms);
     let silence = Duration::from_secs(3);
     let mut tracker = Tracker::default();
-    let lives = |tracker: &Tracker, ms, n| tracker.lives(at(ms), SdsId(1), process(n), silence);
-    assert_eq!(lives(&tracker, 0, 1), Lives::NotKnownYet);
-    tracker.findings(at(0), &known(true), &Thresholds::of(&Settings::default()), true);
-    assert_eq!(lives(&tracker, 2_900, 1), Lives::NotKnownYet, "a new leader has heard nobody");
-    assert_eq!(lives(&tracker, 3_000, 1), Lives::No);
-    tracker.beat(at(4_000), ONE, &heard(0, false));
-    assert_eq!(lives(&tracker, 4_500, 1), Lives::Yes(Duration::from_millis(500)));
-    assert_eq!(lives(&tracker, 4_500, 2), Lives::NotKnownYet, "another process of it");
-    assert_eq!(lives(&tracker, 7_000, 1), Lives::No, "a host without power breaks no stream");
+    let lives = |tracker: &Tracker, ms, n| tracker.process_status(at(ms), SdsId(1), process(n), silence);
+    assert_eq!(lives(&tracker, 0, 1), ProcessStatus::Unknown);
+    tracker.scan(at(0), &registered_sds(true), &Thresholds::from_settings(&Settings::default()), true);
+    assert_eq!(lives(&tracker, 2_900, 1), ProcessStatus::Unknown, "a new leader has heard nobody");
+    assert_eq!(lives(&tracker, 3_000, 1), ProcessStatus::Dead);
+    tracker.record_heartbeat(at(4_000), ONE, &parsed_heartbeat(0, false));
+    assert_eq!(lives(&tracker, 4_500, 1), ProcessStatus::Alive(Duration::from_millis(500)));
+    assert_eq!(lives(&tracker, 4_500, 2), ProcessStatus::Unknown, "another process of it");
+    assert_eq!(lives(&tracker, 7_000, 1), ProcessStatus::Dead, "a host without power breaks no stream");
     tracker.stream_ended(at(4_600), SdsId(1), ONE);
-    assert_eq!(lives(&tracker, 4_600, 1), Lives::No, "a restart need not wait");
+    assert_eq!(lives(&tracker, 4_600, 1), ProcessStatus::Dead, "a restart need not wait");
 }
 
 /// As by default.
-fn verdicts(tracker: &mut Tracker, now: Instant, known: &[Known]) -> Vec<Verdict> {
-    verdicts_by(&Thresholds::of(&Settings::default()), tracker, now, known)
+fn verdicts(tracker: &mut Tracker, now: Instant, known: &[RegisteredSds]) -> Vec<LivenessVerdict> {
+    verdicts_by(&Thresholds::from_settings(&Settings::default()), tracker, now, known)
 }
 
 /// Two others are heard all the time: one that is silent is not too many.
-fn verdicts_by(thresholds: &Thresholds, tracker: &mut Tracker, now: Instant, known: &[Known]) -> Vec<Verdict> {
+fn verdicts_by(
+    thresholds: &Thresholds,
+    tracker: &mut Tracker,
+    now: Instant,
+    known: &[RegisteredSds],
+) -> Vec<LivenessVerdict> {
     let others = [SdsId(101), SdsId(102)];
     for sds in others {
-        tracker.beat(now, StreamId(sds.get().into()), &Heard { sds, devices: Vec::new(), ..heard(0, false) });
+        tracker.record_heartbeat(
+            now,
+            StreamId(sds.get().into()),
+            &ParsedHeartbeat { sds, devices: Vec::new(), ..parsed_heartbeat(0, false) },
+        );
     }
-    let known: Vec<Known> = known.iter().cloned().chain(others.map(alone)).collect();
-    tracker.findings(now, &known, thresholds, false).verdicts
+    let known: Vec<RegisteredSds> = known.iter().cloned().chain(others.map(without_devices)).collect();
+    tracker.scan(now, &known, thresholds, false).verdicts
 }
 
 /// An SDS without devices.
-fn alone(sds: SdsId) -> Known {
-    Known { sds, devices: Vec::new(), ..known(true).remove(0) }
+fn without_devices(sds: SdsId) -> RegisteredSds {
+    RegisteredSds { sds, devices: Vec::new(), ..registered_sds(true).remove(0) }
 }
 
 /// Three, of which some beat; what is found each 100 ms.
-struct Three {
+struct ThreeServers {
     tracker: Tracker,
     start: Instant,
     ms: u64,
     second_look: bool,
 }
 
-impl Three {
-    fn new(second_look: bool) -> Self {
-        Self { tracker: Tracker::default(), start: Instant::now(), ms: 0, second_look }
+impl ThreeServers {
+    fn new(is_confirming: bool) -> Self {
+        Self { tracker: Tracker::default(), start: Instant::now(), ms: 0, second_look: is_confirming }
     }
 
     /// For so long only these are heard. Who was found lost, and when another leader was asked for.
-    fn hears(&mut self, who: &[u32], ms: u64) -> (BTreeSet<u32>, Vec<u64>) {
-        let known = [1, 2, 3].map(|n| alone(SdsId(n)));
-        let thresholds = Thresholds::of(&Settings::default());
+    fn run_with_heartbeats_from(&mut self, who: &[u32], ms: u64) -> (BTreeSet<u32>, Vec<u64>) {
+        let known = [1, 2, 3].map(|n| without_devices(SdsId(n)));
+        let thresholds = Thresholds::from_settings(&Settings::default());
         let (mut lost, mut doubts) = (BTreeSet::new(), Vec::new());
         let end = self.ms + ms;
         while self.ms < end {
             let now = self.start + Duration::from_millis(self.ms);
             for n in who {
-                let heard = Heard { sds: SdsId(*n), devices: Vec::new(), ..heard(0, false) };
-                self.tracker.beat(now, StreamId((*n).into()), &heard);
+                let heard = ParsedHeartbeat { sds: SdsId(*n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
+                self.tracker.record_heartbeat(now, StreamId((*n).into()), &heard);
             }
-            let findings = self.tracker.findings(now, &known, &thresholds, self.second_look);
-            if findings.doubts {
+            let findings = self.tracker.scan(now, &known, &thresholds, self.second_look);
+            if findings.should_transfer {
                 doubts.push(self.ms);
             }
             lost.extend(findings.verdicts.iter().filter_map(|verdict| match verdict {
-                Verdict::Lost { sds, .. } => Some(sds.get()),
-                Verdict::DevicesLost { .. } | Verdict::Returned { .. } => None,
+                LivenessVerdict::Down { sds, .. } => Some(sds.get()),
+                LivenessVerdict::DevicesDown { .. } | LivenessVerdict::Returned { .. } => None,
             }));
             self.ms += 100;
         }
@@ -217,35 +234,35 @@ impl Three {
 }
 
 #[test]
-fn each_fault_that_silences_most_is_doubted_anew() {
-    let mut three = Three::new(false);
-    three.hears(&[1, 2, 3], 5_000);
-    let (lost, first) = three.hears(&[1], 5_000);
+fn each_mass_failure_trips_the_guard_again() {
+    let mut three = ThreeServers::new(false);
+    three.run_with_heartbeats_from(&[1, 2, 3], 5_000);
+    let (lost, first) = three.run_with_heartbeats_from(&[1], 5_000);
     assert_eq!((lost.len(), first.len()), (0, 1), "it asks once for another leader");
-    three.hears(&[1, 2, 3], 1_000);
-    let (lost, second) = three.hears(&[1], 5_000);
+    three.run_with_heartbeats_from(&[1, 2, 3], 1_000);
+    let (lost, second) = three.run_with_heartbeats_from(&[1], 5_000);
     assert_eq!((lost.len(), second.len()), (0, 1), "this is another fault");
-    let (lost, more) = three.hears(&[1], 2_000);
+    let (lost, more) = three.run_with_heartbeats_from(&[1], 2_000);
     assert_eq!((lost, more.len()), ([2, 3].into(), 0), "nobody else can lead, and they stay silent");
 }
 
 #[test]
-fn a_successor_believes_what_it_does_not_hear_itself_and_doubts_the_next_fault() {
-    assert_eq!(Three::new(true).hears(&[1], 4_000), ([2, 3].into(), vec![]));
-    let mut three = Three::new(true);
-    assert_eq!(three.hears(&[1, 2, 3], 1_000), ([].into(), vec![]), "it hears better");
-    let (lost, doubts) = three.hears(&[1], 5_000);
+fn a_successor_confirms_a_held_mass_failure_and_holds_the_next() {
+    assert_eq!(ThreeServers::new(true).run_with_heartbeats_from(&[1], 4_000), ([2, 3].into(), vec![]));
+    let mut three = ThreeServers::new(true);
+    assert_eq!(three.run_with_heartbeats_from(&[1, 2, 3], 1_000), ([].into(), vec![]), "it hears better");
+    let (lost, doubts) = three.run_with_heartbeats_from(&[1], 5_000);
     assert_eq!((lost.len(), doubts.len()), (0, 1));
 }
 
 /// Ticks each 100 ms from 0 until a verdict comes, at most `until`; beats come when `beat` says so.
-fn first(
+fn first_verdict(
     tracker: &mut Tracker,
     start: Instant,
     until: u64,
-    known: &[Known],
+    known: &[RegisteredSds],
     mut beat: impl FnMut(&mut Tracker, u64),
-) -> Option<(u64, Verdict)> {
+) -> Option<(u64, LivenessVerdict)> {
     for ms in (0..=until).step_by(100) {
         beat(tracker, ms);
         if let Some(verdict) = verdicts(tracker, start + Duration::from_millis(ms), known).pop() {
@@ -256,110 +273,111 @@ fn first(
 }
 
 #[test]
-fn a_new_leader_gives_everybody_the_whole_timeout() {
-    let found = first(&mut Tracker::default(), Instant::now(), 5_000, &known(true), |_, _| {});
-    assert!(matches!(found, Some((3_000, Verdict::Lost { .. }))), "{found:?}");
+fn a_new_leader_gives_every_server_the_full_timeout() {
+    let found = first_verdict(&mut Tracker::default(), Instant::now(), 5_000, &registered_sds(true), |_, _| {});
+    assert!(matches!(found, Some((3_000, LivenessVerdict::Down { .. }))), "{found:?}");
 }
 
 #[test]
-fn who_beats_is_not_lost() {
+fn a_server_that_sends_heartbeats_stays_active() {
     let start = Instant::now();
-    let found = first(&mut Tracker::default(), start, 10_000, &known(true), |tracker, ms| {
+    let found = first_verdict(&mut Tracker::default(), start, 10_000, &registered_sds(true), |tracker, ms| {
         if ms % 1_000 == 0 {
-            tracker.beat(start + Duration::from_millis(ms), ONE, &heard(0, false));
+            tracker.record_heartbeat(start + Duration::from_millis(ms), ONE, &parsed_heartbeat(0, false));
         }
     });
     assert_eq!(found, None);
 }
 
 #[test]
-fn a_refused_connection_after_a_broken_stream_is_believed_early() {
+fn a_refused_connection_after_a_broken_stream_marks_a_server_down_early() {
     let start = Instant::now();
-    let found = first(&mut Tracker::default(), start, 5_000, &known(true), |tracker, ms| match ms {
-        0 => tracker.beat(start, ONE, &heard(0, false)),
+    let found = first_verdict(&mut Tracker::default(), start, 5_000, &registered_sds(true), |tracker, ms| match ms {
+        0 => tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false)),
         100 => {
-            tracker.refused(SdsId(1), process(1));
+            tracker.record_connection_refused(SdsId(1), process(1));
             assert!(tracker.to_probe().is_empty(), "a stream that stands is not probed");
             tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE);
             assert_eq!(tracker.to_probe(), [(SdsId(1), process(1))]);
             // At once; what it proves is believed a little later.
-            tracker.refused(SdsId(1), process(1));
+            tracker.record_connection_refused(SdsId(1), process(1));
         }
         _ => {}
     });
-    assert!(matches!(found, Some((200, Verdict::Lost { proven: true, .. }))), "{found:?}");
+    assert!(matches!(found, Some((200, LivenessVerdict::Down { proven: true, .. }))), "{found:?}");
 }
 
 #[test]
-fn where_firewalls_refuse_only_silence_counts() {
+fn without_proof_of_death_only_timeouts_count() {
     let (start, mut tracker) = (Instant::now(), Tracker::default());
-    let thresholds = Thresholds { proof: false, ..Thresholds::of(&Settings::default()) };
-    tracker.beat(start, ONE, &heard(0, false));
+    let thresholds = Thresholds { refused_is_proof: false, ..Thresholds::from_settings(&Settings::default()) };
+    tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
     tracker.stream_ended(start, SdsId(1), ONE);
-    tracker.refused(SdsId(1), process(1));
-    let mut look = |ms| verdicts_by(&thresholds, &mut tracker, start + Duration::from_millis(ms), &known(true));
+    tracker.record_connection_refused(SdsId(1), process(1));
+    let mut look =
+        |ms| verdicts_by(&thresholds, &mut tracker, start + Duration::from_millis(ms), &registered_sds(true));
     assert!((0..3_000).step_by(500).all(|ms| look(ms).is_empty()));
-    assert!(matches!(look(3_000).as_slice(), [Verdict::Lost { proven: false, .. }]));
+    assert!(matches!(look(3_000).as_slice(), [LivenessVerdict::Down { proven: false, .. }]));
 }
 
 #[test]
 fn a_broken_stream_alone_proves_nothing() {
     let start = Instant::now();
-    let found = first(&mut Tracker::default(), start, 5_000, &known(true), |tracker, ms| match ms {
-        0 => tracker.beat(start, ONE, &heard(0, false)),
+    let found = first_verdict(&mut Tracker::default(), start, 5_000, &registered_sds(true), |tracker, ms| match ms {
+        0 => tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false)),
         100 => tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE),
         // Back on another stream; the end of the old one, told late, is no news.
-        500 => tracker.beat(start + Duration::from_millis(ms), StreamId(2), &heard(0, false)),
+        500 => tracker.record_heartbeat(start + Duration::from_millis(ms), StreamId(2), &parsed_heartbeat(0, false)),
         600 => tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE),
         _ => {}
     });
-    assert!(matches!(found, Some((3_500, Verdict::Lost { .. }))), "{found:?}");
+    assert!(matches!(found, Some((3_500, LivenessVerdict::Down { .. }))), "{found:?}");
 }
 
 #[test]
-fn a_leader_that_slept_judges_nobody_by_it() {
+fn a_paused_leader_declares_no_server_down() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    tracker.beat(start, ONE, &heard(0, false));
-    assert!(verdicts(&mut tracker, start, &known(true)).is_empty());
-    assert!(verdicts(&mut tracker, start + Duration::from_secs(60), &known(true)).is_empty());
+    tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
+    assert!(verdicts(&mut tracker, start, &registered_sds(true)).is_empty());
+    assert!(verdicts(&mut tracker, start + Duration::from_secs(60), &registered_sds(true)).is_empty());
 }
 
 #[test]
-fn a_lost_sds_that_beats_again_returns() {
+fn a_down_server_returns_when_heartbeats_resume() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    assert!(verdicts(&mut tracker, start, &known(false)).is_empty(), "unheard it stays lost");
-    tracker.beat(start, ONE, &heard(0, false));
+    assert!(verdicts(&mut tracker, start, &registered_sds(false)).is_empty(), "unheard it stays lost");
+    tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
     let devices = vec![(DeviceId(1), Incarnation(1))];
-    let returned = Verdict::Returned { sds: SdsId(1), process: process(1), devices };
-    assert_eq!(verdicts(&mut tracker, start, &known(false)), [returned]);
+    let returned = LivenessVerdict::Returned { sds: SdsId(1), process: process(1), devices };
+    assert_eq!(verdicts(&mut tracker, start, &registered_sds(false)), [returned]);
 }
 
 #[test]
-fn a_device_that_only_waits_is_lost_and_returns_with_progress() {
+fn a_stalled_device_goes_down_and_returns_with_progress() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    let found = first(&mut tracker, start, 10_000, &known(true), |tracker, ms| {
+    let found = first_verdict(&mut tracker, start, 10_000, &registered_sds(true), |tracker, ms| {
         if ms % 1_000 == 0 {
             // Busy until 2 s, then stuck.
-            tracker.beat(start + Duration::from_millis(ms), ONE, &heard(ms.min(2_000), true));
+            tracker.record_heartbeat(start + Duration::from_millis(ms), ONE, &parsed_heartbeat(ms.min(2_000), true));
         }
     });
-    assert!(matches!(found, Some((7_000, Verdict::DevicesLost { .. }))), "{found:?}");
+    assert!(matches!(found, Some((7_000, LivenessVerdict::DevicesDown { .. }))), "{found:?}");
     let later = start + Duration::from_millis(7_500);
-    tracker.beat(later, ONE, &heard(3_000, true));
-    let mut partly = known(true);
+    tracker.record_heartbeat(later, ONE, &parsed_heartbeat(3_000, true));
+    let mut partly = registered_sds(true);
     partly[0].devices[0].2 = false;
-    assert!(matches!(verdicts(&mut tracker, later, &partly).as_slice(), [Verdict::Returned { .. }]));
+    assert!(matches!(verdicts(&mut tracker, later, &partly).as_slice(), [LivenessVerdict::Returned { .. }]));
 }
 
 #[test]
 fn a_new_process_starts_afresh() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    tracker.beat(start, ONE, &heard(0, false));
-    let mut restarted = known(true);
+    tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
+    let mut restarted = registered_sds(true);
     restarted[0].process = process(2);
     assert!(verdicts(&mut tracker, start + Duration::from_millis(900), &restarted).is_empty());
     assert_eq!(tracker.applied(SdsId(1), process(1)), None);
@@ -367,34 +385,34 @@ fn a_new_process_starts_afresh() {
 }
 
 #[test]
-fn those_that_fell_silent_together_are_held_together_though_their_beats_differ() {
+fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
     let start = Instant::now();
-    let known: Vec<Known> = (1..=3)
-        .map(|n| Known {
+    let known: Vec<RegisteredSds> = (1..=3)
+        .map(|n| RegisteredSds {
             sds: SdsId(n),
             process: process(1),
             alive: true,
-            awaited: false,
+            is_awaited: false,
             devices: Vec::new(),
-            kept_out: false,
-            devices_kept_out: Vec::new(),
+            is_damped: false,
+            damped_devices: Vec::new(),
         })
         .collect();
-    let thresholds = Thresholds::of(&Settings::default());
+    let thresholds = Thresholds::from_settings(&Settings::default());
     let mut tracker = Tracker::default();
     for ms in (0..=12_000_u64).step_by(50) {
         let now = start + Duration::from_millis(ms);
         // Beats 400 ms apart in phase; 2 and 3 stop at the same time.
         for n in 1..=3_u32 {
             if (ms + 400 * u64::from(n)).is_multiple_of(1_000) && (n == 1 || ms <= 5_000) {
-                let heard = Heard { sds: SdsId(n), devices: Vec::new(), ..heard(0, false) };
-                tracker.beat(now, StreamId(n.into()), &heard);
+                let heard = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
+                tracker.record_heartbeat(now, StreamId(n.into()), &heard);
             }
         }
-        let findings = tracker.findings(now, &known, &thresholds, false);
+        let findings = tracker.scan(now, &known, &thresholds, false);
         assert!(findings.verdicts.is_empty(), "at {ms} ms: {findings:?}");
         if let Some(held) = findings.held {
-            assert_eq!(held, TooMany { silent: 2, of: 3 });
+            assert_eq!(held, MassFailure { silent: 2, total: 3 });
             return;
         }
     }
@@ -402,42 +420,42 @@ fn those_that_fell_silent_together_are_held_together_though_their_beats_differ()
 }
 
 #[test]
-fn silence_of_most_is_held_and_a_proof_of_death_is_not() {
+fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
     let start = Instant::now();
     let late = start + Duration::from_millis(3_000);
-    let known: Vec<Known> = (1..=3)
-        .map(|n| Known {
+    let known: Vec<RegisteredSds> = (1..=3)
+        .map(|n| RegisteredSds {
             sds: SdsId(n),
             process: process(1),
             alive: true,
-            awaited: false,
+            is_awaited: false,
             devices: Vec::new(),
-            kept_out: false,
-            devices_kept_out: Vec::new(),
+            is_damped: false,
+            damped_devices: Vec::new(),
         })
         .collect();
-    let thresholds = Thresholds::of(&Settings::default());
+    let thresholds = Thresholds::from_settings(&Settings::default());
     let mut tracker = Tracker::default();
     for n in 1..=3 {
-        let heard = Heard { sds: SdsId(n), devices: Vec::new(), ..heard(0, false) };
-        tracker.beat(start, StreamId(n.into()), &heard);
+        let heard = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
+        tracker.record_heartbeat(start, StreamId(n.into()), &heard);
     }
     let mut at = |now| {
         // Ticks come often, or the leader slept.
         tracker.last_tick = Some(now);
-        tracker.findings(now, &known, &thresholds, false)
+        tracker.scan(now, &known, &thresholds, false)
     };
     assert!(at(start).verdicts.is_empty());
     let findings = at(late);
-    assert_eq!(findings.held, Some(TooMany { silent: 3, of: 3 }));
+    assert_eq!(findings.held, Some(MassFailure { silent: 3, total: 3 }));
     assert!(findings.verdicts.is_empty());
 
     for n in 1..=3 {
         tracker.stream_ended(start, SdsId(n), StreamId(n.into()));
-        tracker.refused(SdsId(n), process(1));
+        tracker.record_connection_refused(SdsId(n), process(1));
     }
     tracker.last_tick = Some(late);
-    let findings = tracker.findings(late, &known, &thresholds, false);
+    let findings = tracker.scan(late, &known, &thresholds, false);
     assert_eq!((findings.held, findings.verdicts.len()), (None, 3), "dead is dead, however many");
 }
 
@@ -446,13 +464,13 @@ fn streams_that_open_again_and_again_without_a_heartbeat_are_noticed() {
     let start = Instant::now();
     let at = |s: u64| start + Duration::from_secs(s);
     let mut tracker = Tracker::default();
-    tracker.beat(at(0), ONE, &heard(0, false));
+    tracker.record_heartbeat(at(0), ONE, &parsed_heartbeat(0, false));
     tracker.stream_opened(at(5), SdsId(1));
-    assert_eq!(tracker.streams_without_beats(at(9)), [], "its first heartbeat may be on its way");
+    assert_eq!(tracker.streams_without_heartbeats(at(9)), [], "its first heartbeat may be on its way");
     tracker.stream_opened(at(10), SdsId(1));
-    assert_eq!(tracker.streams_without_beats(at(11)), [SdsId(1)]);
-    assert_eq!(tracker.streams_without_beats(at(60)), [], "it has stopped trying");
+    assert_eq!(tracker.streams_without_heartbeats(at(11)), [SdsId(1)]);
+    assert_eq!(tracker.streams_without_heartbeats(at(60)), [], "it has stopped trying");
     tracker.stream_opened(at(61), SdsId(1));
-    tracker.beat(at(61), ONE, &heard(0, false));
-    assert_eq!(tracker.streams_without_beats(at(62)), []);
+    tracker.record_heartbeat(at(61), ONE, &parsed_heartbeat(0, false));
+    assert_eq!(tracker.streams_without_heartbeats(at(62)), []);
 }

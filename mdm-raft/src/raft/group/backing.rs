@@ -5,7 +5,7 @@
 //! openraft a member counts as leader only while a quorum acknowledges it.
 
 use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
-use pflex_common::clock::LEADS_UNANSWERED;
+use pflex_common::clock::MAX_QUORUM_ACK_AGE;
 
 use super::Group;
 use crate::{
@@ -15,47 +15,47 @@ use crate::{
 
 /// This member's leadership state, taking quorum acknowledgements into account.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Backing {
+pub(super) enum QuorumState {
     /// This member is not the leader.
-    Follows,
+    NotLeader,
     /// Elected, but not yet acknowledged by a quorum. Lasts a few milliseconds unless the member is already
     /// partitioned.
     Elected { term: u64 },
-    /// A quorum acknowledged a message sent less than [`LEADS_UNANSWERED`] ago. That period ends after `left`.
-    Answered { term: u64, left: std::time::Duration },
+    /// A quorum acknowledged a message sent less than [`MAX_QUORUM_ACK_AGE`] ago. That period ends after `left`.
+    Acknowledged { term: u64, left: std::time::Duration },
     /// The quorum was lost, so the others may have elected another leader.
-    Deserted { term: u64 },
+    QuorumLost { term: u64 },
 }
 
-impl Backing {
-    pub(super) fn of(raft: &Raft<TypeConfig, StateStore>) -> Self {
+impl QuorumState {
+    pub(super) fn from_raft(raft: &Raft<TypeConfig, StateStore>) -> Self {
         // Read the role before the acknowledgement time, so that the latter cannot belong to an earlier leadership.
-        let (leads, term, alone) = pick(&raft.server_metrics(), |seen| {
+        let (is_leader, term, alone) = pick(&raft.server_metrics(), |seen| {
             let voters = seen.membership_config.membership().get_joint_config();
             let alone = voters.iter().all(|voters| voters.iter().eq([&seen.id]));
             (seen.state.is_leader(), seen.vote.leader_id().term(), alone)
         });
-        if !leads {
-            return Self::Follows;
+        if !is_leader {
+            return Self::NotLeader;
         }
         if alone {
-            return Self::Answered { term, left: LEADS_UNANSWERED };
+            return Self::Acknowledged { term, left: MAX_QUORUM_ACK_AGE };
         }
         let answered = pick(&raft.data_metrics(), |seen| seen.last_quorum_acked).map(|sent| sent.elapsed());
-        match answered.map(|ago| LEADS_UNANSWERED.saturating_sub(ago)) {
+        match answered.map(|ago| MAX_QUORUM_ACK_AGE.saturating_sub(ago)) {
             None => Self::Elected { term },
-            Some(left) if left.is_zero() => Self::Deserted { term },
-            Some(left) => Self::Answered { term, left },
+            Some(left) if left.is_zero() => Self::QuorumLost { term },
+            Some(left) => Self::Acknowledged { term, left },
         }
     }
 }
 
 impl Group {
     /// Returns the current term if this member is the leader and a quorum acknowledges it.
-    pub fn leads(&self) -> Option<u64> {
-        match Backing::of(&self.0.raft) {
-            Backing::Answered { term, .. } => Some(term),
-            Backing::Follows | Backing::Elected { .. } | Backing::Deserted { .. } => None,
+    pub fn leader_term(&self) -> Option<u64> {
+        match QuorumState::from_raft(&self.0.raft) {
+            QuorumState::Acknowledged { term, .. } => Some(term),
+            QuorumState::NotLeader | QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => None,
         }
     }
 
@@ -67,10 +67,10 @@ impl Group {
 
     /// Returns the term if this member is a leader that has lost its quorum. Requests should then fail fast: they would
     /// only time out, and another leader may already exist.
-    pub(super) fn deserted(&self) -> Option<u64> {
-        match Backing::of(&self.0.raft) {
-            Backing::Deserted { term } => Some(term),
-            Backing::Follows | Backing::Elected { .. } | Backing::Answered { .. } => None,
+    pub(super) fn quorum_lost_term(&self) -> Option<u64> {
+        match QuorumState::from_raft(&self.0.raft) {
+            QuorumState::QuorumLost { term } => Some(term),
+            QuorumState::NotLeader | QuorumState::Elected { .. } | QuorumState::Acknowledged { .. } => None,
         }
     }
 }

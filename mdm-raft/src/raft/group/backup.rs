@@ -8,7 +8,7 @@ use super::Group;
 use crate::raft::error::StoreError;
 
 /// Timeout for building a snapshot. The largest cluster takes seconds, but the disk may be busy.
-const BUILD: Duration = Duration::from_secs(60);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Group {
     /// Writes a backup of the applied state and returns its row count. Blocks, so do not call it from async code. Call
@@ -36,7 +36,7 @@ impl Group {
             }
             Some(())
         };
-        tokio::time::timeout(BUILD, built).await.ok()??;
+        tokio::time::timeout(BUILD_TIMEOUT, built).await.ok()??;
         let handle = self.0.snapshots.current()?;
         let bytes = handle.manifest().files.iter().map(|file| file.size).sum();
         Some((handle.last_log().map_or(0, |last| last.index), bytes))

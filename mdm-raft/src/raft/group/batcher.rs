@@ -15,14 +15,14 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::PROPOSALS;
+use super::MAX_PROPOSALS;
 use crate::raft::{
     state_store::StateStore,
     types::{Proposal, TypeConfig},
 };
 
 /// The longest wait for the previous round. Slower rounds overlap, as with slow disks or distant members.
-const LONGEST_WAIT: Duration = Duration::from_millis(5);
+const MAX_WAIT: Duration = Duration::from_millis(5);
 
 type Queued = (Proposal, oneshot::Sender<WriteResult<TypeConfig>>);
 
@@ -31,7 +31,7 @@ pub(super) struct Batcher(mpsc::Sender<Queued>);
 
 impl Batcher {
     pub(super) fn start(raft: Raft<TypeConfig, StateStore>, runtime: &Handle) -> Self {
-        let (sender, queue) = mpsc::channel(PROPOSALS);
+        let (sender, queue) = mpsc::channel(MAX_PROPOSALS);
         runtime.spawn(run(raft, queue));
         Self(sender)
     }
@@ -49,10 +49,10 @@ async fn run(raft: Raft<TypeConfig, StateStore>, mut queue: mpsc::Receiver<Queue
     while let Some(first) = queue.recv().await {
         if let Some(round) = round.take() {
             // After a timeout the previous round keeps running and still answers its callers.
-            drop(tokio::time::timeout(LONGEST_WAIT, round).await);
+            drop(tokio::time::timeout(MAX_WAIT, round).await);
         }
         let others = std::iter::from_fn(|| queue.try_recv().ok());
-        let (proposals, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(PROPOSALS).unzip();
+        let (proposals, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(MAX_PROPOSALS).unzip();
         let Ok(mut results) = raft.client_write_many(proposals).await else { return };
         round = Some(tokio::spawn(async move {
             for caller in callers {

@@ -6,8 +6,8 @@ use openraft::SnapshotPolicy;
 use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, MdmId};
 
-use super::propose::PROPOSALS;
-use crate::raft::{fatal::FatalHook, network::links::Links};
+use super::propose::MAX_PROPOSALS;
+use crate::raft::{fatal::FatalHook, network::links::FaultInjector};
 
 const HEARTBEAT_MS: u64 = 100;
 /// openraft waits for a leader lease, as long as the maximum election timeout, before the election timeout starts. So a
@@ -24,7 +24,7 @@ const INSTALL_SNAPSHOT_MS: u64 = 10 * 60 * 1_000;
 const SNAPSHOT_AFTER_ENTRIES: u64 = 50_000;
 /// Maximum number of entries kept in the log although a snapshot covers them.
 const KEPT_ENTRIES: u64 = 5_000;
-/// Capacity of openraft's request queue. `PROPOSALS` is the tighter limit.
+/// Capacity of openraft's request queue. `MAX_PROPOSALS` is the tighter limit.
 const API_QUEUE: u64 = 8_192;
 
 /// The configuration of one Raft member.
@@ -49,7 +49,7 @@ pub struct GroupConfig {
     /// Called when the store fails.
     pub fatal: FatalHook,
     /// Hooks for fault injection.
-    pub links: Links,
+    pub links: FaultInjector,
     /// Added to the election timeouts, by tests whose leader must outlast a stall of the machine.
     pub extra_election_ms: u64,
 }
@@ -63,11 +63,11 @@ impl GroupConfig {
             listen,
             tls: tls.clone(),
             snapshot_after: SNAPSHOT_AFTER_ENTRIES,
-            proposals: PROPOSALS,
+            proposals: MAX_PROPOSALS,
             propose_timeout: Duration::from_secs(5),
             read_timeout: Duration::from_secs(2),
             fatal: FatalHook::default(),
-            links: Links::default(),
+            links: FaultInjector::default(),
             extra_election_ms: 0,
         }
     }

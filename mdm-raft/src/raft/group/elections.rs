@@ -10,10 +10,10 @@ use openraft::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::backing::Backing;
+use super::backing::QuorumState;
 use crate::{
     raft::{
-        network::{PeerFactory, returning::Returning, standing::Told},
+        network::{PeerFactory, returning::RollbackCheck, standing::RemovalNotice},
         state_store::{SharedState, StateStore},
         types::TypeConfig,
     },
@@ -21,40 +21,40 @@ use crate::{
 };
 
 /// Poll interval during the rollback check.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between queries for the other voters' last log index.
-const ASK: Duration = Duration::from_secs(1);
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of each such query.
-const ANSWER: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The task that enables and disables this member's elections.
 pub(super) struct Elections {
     raft: Raft<TypeConfig, StateStore>,
     shared: SharedState,
-    told: Told,
-    returning: Returning,
+    removal: RemovalNotice,
+    rollback_check: RollbackCheck,
     peers: PeerFactory,
     /// When the other voters were last queried.
-    asked: Option<Instant>,
+    last_query: Option<Instant>,
 }
 
 impl Elections {
     pub(super) fn new(
         raft: Raft<TypeConfig, StateStore>,
         shared: SharedState,
-        (told, returning): (Told, Returning),
+        (removal, rollback_check): (RemovalNotice, RollbackCheck),
         peers: PeerFactory,
     ) -> Self {
-        Self { raft, shared, told, returning, peers, asked: None }
+        Self { raft, shared, removal, rollback_check, peers, last_query: None }
     }
 
     /// Enables and disables elections until `stop`. Pre-vote already keeps an ineligible member from disrupting the
     /// others; this also keeps it from sending vote requests.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut told = self.told.watch();
+        let mut removal = self.removal.watch();
         let mut removed = false;
         loop {
-            let removed_at = told.get_and_update();
+            let removed_at = removal.get_and_update();
             match removed_at {
                 Some(at) if !removed => tracing::warn!(
                     "this MDM was removed from the cluster (log entry {}); it no longer starts elections and \
@@ -65,18 +65,18 @@ impl Elections {
                 Some(_) | None => {}
             }
             removed = removed_at.is_some();
-            let waits = self.waits().await;
+            let waits = self.must_wait().await;
             self.raft.runtime_config().elect(!removed && !waits);
             // Only `waits` ends the rollback check, so poll until it has.
             let look = async {
-                match self.returning.is_over() {
+                match self.rollback_check.is_over() {
                     true => std::future::pending().await,
-                    false => tokio::time::sleep(LOOK).await,
+                    false => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = told.changed() => if changed.is_err() { return },
+                changed = removal.changed() => if changed.is_err() { return },
                 () = look => {}
             }
         }
@@ -84,25 +84,27 @@ impl Elections {
 
     /// Whether elections must wait because this member's log may have been rolled back. Ends the rollback check once
     /// that is settled.
-    async fn waits(&mut self) -> bool {
-        if self.returning.is_over() {
+    async fn must_wait(&mut self) -> bool {
+        if self.rollback_check.is_over() {
             return false;
         }
         let (now, seen) = (Instant::now(), pick(&self.raft.metrics(), Clone::clone));
         let applied = seen.last_applied.as_ref().map(|last| last.index);
-        if self.returning.is_whole(applied) || matches!(Backing::of(&self.raft), Backing::Answered { .. }) {
-            self.returning.end();
+        if self.rollback_check.is_log_complete(applied)
+            || matches!(QuorumState::from_raft(&self.raft), QuorumState::Acknowledged { .. })
+        {
+            self.rollback_check.end();
             return false;
         }
-        if self.returning.listens(now, self.servers()) {
+        if self.rollback_check.is_collecting(now, self.expected_servers()) {
             return true;
         }
-        let Some(committed) = self.returning.lacks(seen.last_log_index) else { return false };
-        if self.asked.is_some_and(|asked| now.duration_since(asked) < ASK) {
+        let Some(committed) = self.rollback_check.missing_index(seen.last_log_index) else { return false };
+        if self.last_query.is_some_and(|asked| now.duration_since(asked) < QUERY_INTERVAL) {
             return true;
         }
         // A member that has just joined has no log yet, which is not an error.
-        if self.asked.is_none() && seen.last_log_index.is_some() {
+        if self.last_query.is_none() && seen.last_log_index.is_some() {
             tracing::error!(
                 "this MDM's files are older than the cluster: its log ends at entry {}, but the cluster \
                      reached {committed}; while another MDM may have the missing entries, this one will not lead or \
@@ -110,17 +112,17 @@ impl Elections {
                 seen.last_log_index.unwrap_or(0)
             );
         }
-        self.asked = Some(now);
-        let hope = self.another_may_have(&seen, committed).await;
+        self.last_query = Some(now);
+        let hope = self.peer_may_have_entry(&seen, committed).await;
         if !hope {
             tracing::error!("the files of all MDMs are older than the cluster: none has log entry {committed}");
-            self.returning.end();
+            self.rollback_check.end();
         }
         hope
     }
 
     /// Returns the number of SDSs expected to call: those that are alive, and at least one if any is registered.
-    fn servers(&self) -> usize {
+    fn expected_servers(&self) -> usize {
         let (_, servers) = self.shared.read(|state| {
             let registered = state.all_sds().any(|sds| sds.registration.is_some());
             state.all_sds().filter(|sds| sds.alive).count().max(usize::from(registered))
@@ -129,7 +131,7 @@ impl Elections {
     }
 
     /// Whether another voter has log entry `entry` or does not answer.
-    async fn another_may_have(&mut self, seen: &RaftMetrics<TypeConfig>, entry: u64) -> bool {
+    async fn peer_may_have_entry(&mut self, seen: &RaftMetrics<TypeConfig>, entry: u64) -> bool {
         let membership = seen.membership_config.membership();
         let others: Vec<_> = membership.voter_ids().filter(|id| *id != seen.id).collect();
         if others.is_empty() {
@@ -141,7 +143,7 @@ impl Elections {
             let Some(node) = membership.get_node(&id) else { continue };
             let mut peer = self.peers.new_client(id, node).await;
             let question = VoteRequest::new(seen.vote, None);
-            match peer.pre_vote(question, RPCOption::new(ANSWER)).await {
+            match peer.pre_vote(question, RPCOption::new(QUERY_TIMEOUT)).await {
                 Ok(answer) if answer.last_log_id.is_none_or(|last| last.index < entry) => {}
                 Ok(_) | Err(_) => return true,
             }

@@ -6,7 +6,7 @@ use pflex_proto::ids::MdmId;
 use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-use super::backing::Backing;
+use super::backing::QuorumState;
 use crate::{
     raft::{fatal::FatalHook, state_store::StateStore, types::TypeConfig},
     watch::{Watched, pick},
@@ -31,7 +31,7 @@ pub struct LeaderView {
     /// That term's leader, once known. This member is named only while a quorum acknowledges it.
     pub leader: Option<LeaderInfo>,
     /// Whether this member is the leader and a quorum acknowledges it.
-    pub leading: bool,
+    pub is_leader: bool,
     /// Number of terms in which this process has seen a leader.
     pub leaderships: u64,
 }
@@ -68,9 +68,9 @@ pub(super) fn watch(
                 *current = known;
                 changed
             });
-            let backing = Backing::of(&raft);
-            let leading = matches!(backing, Backing::Answered { .. });
-            let leader = seen.current_leader.filter(|id| *id != seen.id || leading).and_then(|id| {
+            let backing = QuorumState::from_raft(&raft);
+            let is_leader = matches!(backing, QuorumState::Acknowledged { .. });
+            let leader = seen.current_leader.filter(|id| *id != seen.id || is_leader).and_then(|id| {
                 let node = seen.membership_config.get_node(&id)?;
                 Some(LeaderInfo { id, api_address: node.api_address.clone() })
             });
@@ -78,7 +78,7 @@ pub(super) fn watch(
             if leader.is_some() && last_led_term.replace(term) != Some(term) {
                 leaderships += 1;
             }
-            let view = LeaderView { term, leading, leader, leaderships };
+            let view = LeaderView { term, is_leader, leader, leaderships };
             sender.send_if_modified(|current| {
                 let changed = *current != view;
                 *current = view;
@@ -86,10 +86,10 @@ pub(super) fn watch(
             });
             let other_backing = async {
                 match backing {
-                    Backing::Follows => std::future::pending().await,
-                    Backing::Answered { left, .. } => tokio::time::sleep(left).await,
+                    QuorumState::NotLeader => std::future::pending().await,
+                    QuorumState::Acknowledged { left, .. } => tokio::time::sleep(left).await,
                     // If this channel closes, so does `metrics`, which is handled below.
-                    Backing::Elected { .. } | Backing::Deserted { .. } => drop(answers.changed().await),
+                    QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => drop(answers.changed().await),
                 }
             };
             let changed = tokio::select! {
@@ -98,7 +98,7 @@ pub(super) fn watch(
             };
             if changed.is_err() {
                 // Raft has ended: publish that no leader is known.
-                sender.send_modify(|current| *current = LeaderView { leader: None, leading: false, ..*current });
+                sender.send_modify(|current| *current = LeaderView { leader: None, is_leader: false, ..*current });
                 let end = pick(&all, |seen| seen.running_state.clone());
                 if !stop.is_cancelled() {
                     fatal.call(&format!(

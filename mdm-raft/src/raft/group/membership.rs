@@ -107,7 +107,7 @@ impl Group {
         let made = within(CHANGE_TIMEOUT, self.0.raft.initialize(members)).await?;
         made.map_err(|error| match error {
             RaftError::APIError(refused) => MembershipError::Refused { reason: refused.to_string() },
-            RaftError::Fatal(fatal) => ended(&fatal),
+            RaftError::Fatal(fatal) => raft_stopped(&fatal),
         })
     }
 
@@ -116,7 +116,7 @@ impl Group {
     /// # Errors
     /// When Raft stopped.
     pub async fn is_bootstrapped(&self) -> Result<bool, MembershipError> {
-        self.0.raft.is_initialized().await.map_err(|fatal| ended(&fatal))
+        self.0.raft.is_initialized().await.map_err(|fatal| raft_stopped(&fatal))
     }
 
     /// Returns the membership's entry for `id`, or `None` if `id` is not a member here or Raft has stopped.
@@ -149,7 +149,7 @@ impl Group {
     /// # Errors
     /// See [`MembershipError`].
     pub async fn change_voters(&self, voters: BTreeSet<MdmId>) -> Result<(), MembershipError> {
-        let _changing = Changing::begin(&self.0.changes);
+        let _changing = ChangeGuard::begin(&self.0.changes);
         let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(voters, false)).await?;
         changed.map(drop).map_err(|error| self.unchanged(error))
     }
@@ -174,7 +174,7 @@ impl Group {
     ///
     /// # Errors
     /// See [`MembershipError`].
-    pub async fn settle(&self) -> Result<(), MembershipError> {
+    pub async fn finish_joint_consensus(&self) -> Result<(), MembershipError> {
         match self.status().voters.as_slice() {
             [_, .., goal] => self.change_voters(goal.clone()).await,
             [] | [_] => Ok(()),
@@ -207,7 +207,7 @@ impl Group {
     /// # Errors
     /// When Raft stopped.
     pub async fn transfer_leader(&self, to: MdmId) -> Result<(), MembershipError> {
-        self.0.raft.trigger().transfer_leader(to).await.map_err(|fatal| ended(&fatal))
+        self.0.raft.trigger().transfer_leader(to).await.map_err(|fatal| raft_stopped(&fatal))
     }
 
     /// Triggers a snapshot, in addition to those that log growth triggers.
@@ -215,7 +215,7 @@ impl Group {
     /// # Errors
     /// When Raft stopped.
     pub async fn build_snapshot(&self) -> Result<(), MembershipError> {
-        self.0.raft.trigger().snapshot().await.map_err(|fatal| ended(&fatal))
+        self.0.raft.trigger().snapshot().await.map_err(|fatal| raft_stopped(&fatal))
     }
 
     /// Returns this member's status.
@@ -241,24 +241,24 @@ impl Group {
 
     /// Returns the time since the last contact with a quorum: a leader's message or, on the leader, a majority's
     /// acknowledgement. The applied state may be stale by that much.
-    pub fn silence(&self) -> Duration {
+    pub fn since_quorum_contact(&self) -> Duration {
         let now = Instant::now();
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         if seen.state.is_leader() {
             let voters = seen.membership_config.membership().get_joint_config();
             if voters.iter().all(|voters| voters.iter().eq([&seen.id])) {
                 // A sole voter is its own majority.
-                self.0.heard.note(now);
+                self.0.quorum_contact.record(now);
             } else if let Some(at) = seen.last_quorum_acked.and_then(|acked| now.checked_sub(acked.elapsed())) {
-                self.0.heard.note(at);
+                self.0.quorum_contact.record(at);
             }
         }
-        self.0.heard.silence(now)
+        self.0.quorum_contact.elapsed(now)
     }
 
     /// On the leader: returns the time since each other member last answered, or `None` if it has not answered in this
     /// leadership.
-    pub fn silence_of_others(&self) -> BTreeMap<MdmId, Option<Duration>> {
+    pub fn since_peer_contact(&self) -> BTreeMap<MdmId, Option<Duration>> {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let others = seen.heartbeat.unwrap_or_default().into_iter().filter(|(id, _)| *id != seen.id);
         others.map(|(id, answered)| (id, answered.map(|answered| answered.elapsed()))).collect()
@@ -277,22 +277,22 @@ impl Group {
                 MembershipError::Refused { reason: refused.to_string() }
             }
             RaftError::APIError(error) => MembershipError::Unknown { reason: error.to_string() },
-            RaftError::Fatal(fatal) => ended(&fatal),
+            RaftError::Fatal(fatal) => raft_stopped(&fatal),
         }
     }
 }
 
 /// Guard that counts a voter change as in progress until it is dropped.
-struct Changing<'a>(&'a AtomicUsize);
+struct ChangeGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Changing<'a> {
+impl<'a> ChangeGuard<'a> {
     fn begin(changes: &'a AtomicUsize) -> Self {
         changes.fetch_add(1, Ordering::Relaxed);
         Self(changes)
     }
 }
 
-impl Drop for Changing<'_> {
+impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -303,7 +303,7 @@ async fn within<T>(deadline: Duration, change: impl Future<Output = T>) -> Resul
     done.map_err(|_| MembershipError::Unknown { reason: format!("timed out after {} s", deadline.as_secs()) })
 }
 
-fn ended(fatal: &Fatal<TypeConfig>) -> MembershipError {
+fn raft_stopped(fatal: &Fatal<TypeConfig>) -> MembershipError {
     MembershipError::Unknown { reason: fatal.to_string() }
 }
 

@@ -40,9 +40,9 @@ pub use leader::{LeaderInfo, LeaderView, Members};
 pub use membership::{GroupStatus, MembershipError, Role};
 pub use open::OpenError;
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
-pub use propose::{PROPOSALS, ProposeError};
+pub use propose::{MAX_PROPOSALS, ProposeError};
 pub use read::ReadError;
-pub use standing::Standing;
+pub use standing::MemberStatus;
 
 pub use super::clock::TooFarAhead;
 pub use super::state_store::Committed;
@@ -50,11 +50,11 @@ use super::{
     error::StoreError,
     identity::StoreIdentity,
     log_store::{SyncCount, SyncCounter},
-    network::{heard::Heard, returning::Returning, standing::Told},
-    restore::{self, Beginning},
+    network::{heard::QuorumContact, returning::RollbackCheck, standing::RemovalNotice},
+    restore::{self, InitialPosition},
     snapshot::SnapshotStore,
     state_store::{SharedState, StateStore},
-    steps::{StepTimes, Steps},
+    steps::{StageLatencies, StageTimings},
     types::{MdmNode, TypeConfig, log_id},
 };
 use crate::{
@@ -70,23 +70,23 @@ struct Inner {
     config: GroupConfig,
     dir: PathBuf,
     identity: StoreIdentity,
-    listening: std::net::SocketAddr,
+    listen_address: std::net::SocketAddr,
     raft: Raft<TypeConfig, StateStore>,
     shared: SharedState,
     snapshots: Arc<SnapshotStore>,
     leader: Watched<LeaderView>,
     members: Watched<Members>,
-    heard: Heard,
-    told: Told,
-    returning: Returning,
+    quorum_contact: QuorumContact,
+    removal: RemovalNotice,
+    rollback_check: RollbackCheck,
     syncs: SyncCounter,
-    steps: Steps,
+    timings: StageTimings,
     proposals: Semaphore,
     batcher: batcher::Batcher,
     /// The last term in which this member, as leader, committed its leadership marker (S18).
-    begun: AtomicU64,
+    marked_term: AtomicU64,
     /// Held while the leadership marker is being proposed.
-    beginning: tokio::sync::Mutex<()>,
+    marker_lock: tokio::sync::Mutex<()>,
     log_at_start: u64,
     /// Number of voter changes in progress on this member.
     changes: AtomicUsize,
@@ -119,7 +119,7 @@ impl Group {
     ) -> Result<(), StoreError> {
         open::refuse_existing(dir)?;
         let skip = State::RESTORE_SKIP;
-        let beginning = Beginning {
+        let beginning = InitialPosition {
             last: log_id(term + skip, (index + skip).max(restored.revision.get())),
             revision: restored.revision,
             log_time: restored.log_time,
@@ -155,7 +155,7 @@ impl Group {
 
     /// Returns the bound address of the Raft port, which is useful when the configured port is 0.
     pub fn raft_address(&self) -> std::net::SocketAddr {
-        self.0.listening
+        self.0.listen_address
     }
 
     /// Returns a watch on the current leader, as this member knows it.
@@ -204,13 +204,13 @@ impl Group {
 
     /// Whether the rollback check after startup is still running (`network::rollback_check`). While it is, pass
     /// callers' revisions to [`hear`](Self::hear), which reveals whether this member's files are stale.
-    pub fn returns(&self) -> bool {
-        !self.0.returning.is_over()
+    pub fn is_checking_rollback(&self) -> bool {
+        !self.0.rollback_check.is_over()
     }
 
     /// Records that `caller` has seen revision `followed` of the current cluster generation.
-    pub fn hear(&self, caller: &str, followed: Revision) {
-        self.0.returning.hear(caller, followed.get());
+    pub fn record_seen_revision(&self, caller: &str, followed: Revision) {
+        self.0.rollback_check.record_seen_index(caller, followed.get());
     }
 
     /// Returns the index of this member's last log entry at startup.
@@ -220,13 +220,13 @@ impl Group {
 
     /// During the rollback check, returns the index of a committed entry that this member lacks and another member may
     /// have.
-    pub fn lacks_since_return(&self) -> Option<u64> {
-        self.0.returning.lacks(self.status().last_log)
+    pub fn missing_committed_index(&self) -> Option<u64> {
+        self.0.rollback_check.missing_index(self.status().last_log)
     }
 
     /// Returns the latency histograms of sync, commit and apply.
-    pub fn step_times(&self) -> &StepTimes {
-        self.0.steps.took()
+    pub fn stage_latencies(&self) -> &StageLatencies {
+        self.0.timings.latencies()
     }
 
     /// Returns the counts of log writes and syncs, which show how well group commit batches.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use openraft::{Raft, storage::RaftLogStorage as _};
-use pflex_common::net::{ConnectionLimits, incoming_within};
+use pflex_common::net::{ConnectionLimits, incoming_with_limits};
 use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +22,7 @@ use crate::raft::{
     error::StoreError,
     identity::{self, Phase, StoreIdentity},
     log_store::LogStore,
-    network::{PeerFactory, PeerService, heard::Heard, returning::Returning, standing::Told},
+    network::{PeerFactory, PeerService, heard::QuorumContact, returning::RollbackCheck, standing::RemovalNotice},
     state_store::StateStore,
 };
 
@@ -36,11 +36,11 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const REQUESTS_PER_CONNECTION: usize = 16;
 /// Limit on requests that a peer cancelled while this process was paused. h2 treats more than 20 as a rapid-reset
 /// attack and closes the connection. Peers disconnect after seconds of silence, long before reaching this limit.
-const GIVEN_UP_WHILE_FROZEN: usize = 1_024;
+const MAX_PENDING_RESETS: usize = 1_024;
 
 /// Up to six peers need a few connections each. The limit is far higher, so that unrelated connections cannot lock
 /// peers out.
-const PEERS: ConnectionLimits = ConnectionLimits::of(1_024);
+const MAX_PEER_CONNECTIONS: ConnectionLimits = ConnectionLimits::new(1_024);
 
 /// Why a member does not start.
 #[derive(Debug, thiserror::Error)]
@@ -97,12 +97,12 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let identity = identity::check(dir, config.cluster, config.node)?;
     // Earlier builds created world-readable stores.
     durable::make_private(dir);
-    let runtime = Starting(Some(build_runtime().map_err(OpenError::Runtime)?));
+    let runtime = RuntimeGuard(Some(build_runtime().map_err(OpenError::Runtime)?));
 
     let address = config.listen;
     let bind = runtime.handle().spawn(async move { TcpListener::bind(address).await });
     let listener = joined(bind).await?.map_err(|source| OpenError::Listen { address, source })?;
-    let listening = listener.local_addr().map_err(|source| OpenError::Listen { address, source })?;
+    let listen_address = listener.local_addr().map_err(|source| OpenError::Listen { address, source })?;
 
     let (log, state) = joined(runtime.handle().spawn_blocking({
         let (dir, fatal, links) = (dir.to_path_buf(), config.fatal.clone(), config.links.clone());
@@ -113,48 +113,51 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
                 drop(DiskSpace::adjust_reserve(&dir));
             }
             let log = LogStore::open(&dir, identity, fatal.clone())?;
-            let state = StateStore::open(&dir, identity, fatal)?.with_links(links).with_steps(log.steps());
+            let state = StateStore::open(&dir, identity, fatal)?.with_links(links).with_timings(log.timings());
             Ok((log, state))
         }
     }))
     .await??;
     let log_at_start = log.clone().get_log_state().await.map_err(|error| OpenError::Raft(error.to_string()))?;
     let log_at_start = log_at_start.last_log_id.map_or(0, |last| last.index);
-    let (shared, snapshots, syncs, steps) = (state.shared(), state.snapshots(), log.counter(), log.steps());
+    let (shared, snapshots, syncs, timings) = (state.shared(), state.snapshots(), log.counter(), log.timings());
 
     // Elections start disabled; the `elections` task enables them when that is safe.
     let settings = Arc::new(openraft::Config { enable_elect: false, ..config.openraft()? });
-    let told = Told::default();
-    let returning = Returning::new(Instant::now());
-    let network = PeerFactory::new(identity, config.links.clone(), told.clone(), &config.tls).with_steps(steps.clone());
+    let removal = RemovalNotice::default();
+    let rollback_check = RollbackCheck::new(Instant::now());
+    let network =
+        PeerFactory::new(identity, config.links.clone(), removal.clone(), &config.tls).with_timings(timings.clone());
     let start = runtime.handle().spawn(Raft::new(config.node, settings, network, log, state));
     let raft = joined(start).await?.map_err(|error| OpenError::Raft(error.to_string()))?;
 
     let stop = CancellationToken::new();
-    let heard = Heard::new(Instant::now());
+    let quorum_contact = QuorumContact::new(Instant::now());
     let service = PeerService::new(
         identity,
         raft.clone(),
         snapshots.clone(),
         config.links.clone(),
-        (heard.clone(), told.clone(), returning.clone()),
+        (quorum_contact.clone(), removal.clone(), rollback_check.clone()),
         shared.clone(),
     );
     let is_secured = {
         let shared = shared.clone();
-        move || shared.read(crate::state::State::is_closed).1
+        move || shared.read(crate::state::State::requires_authentication).1
     };
     let serve = tonic::transport::Server::builder()
         // Keepalives drop the connections of vanished peers, and the request limit bounds memory.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .concurrency_limit_per_connection(REQUESTS_PER_CONNECTION)
-        .http2_max_pending_accept_reset_streams(Some(GIVEN_UP_WHILE_FROZEN))
+        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
         .add_service(service)
         // Sets TCP_NODELAY, which the builder does only for listeners of its own: a reply held back by Nagle for the
         // peer's delayed acknowledgement costs 40 ms of every other round.
         .serve_with_incoming_shutdown(
-            incoming_within(listener, PEERS, &config.tls).of_the_cluster_only().refusing_other_users_while(is_secured),
+            incoming_with_limits(listener, MAX_PEER_CONNECTIONS, &config.tls)
+                .cluster_peers_only()
+                .refusing_other_users_while(is_secured),
             stop.clone().cancelled_owned(),
         );
     let server = runtime.handle().spawn(async move {
@@ -164,9 +167,9 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     });
     let (leader, members) = leader::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
     // These probes omit this member's last log id, so a peer that has not applied this member's addition may report it
-    // as removed. A separate `Told` discards such reports.
-    let peers = PeerFactory::new(identity, config.links.clone(), Told::default(), &config.tls);
-    let elections = Elections::new(raft.clone(), shared.clone(), (told.clone(), returning.clone()), peers);
+    // as removed. A separate `RemovalNotice` discards such reports.
+    let peers = PeerFactory::new(identity, config.links.clone(), RemovalNotice::default(), &config.tls);
+    let elections = Elections::new(raft.clone(), shared.clone(), (removal.clone(), rollback_check.clone()), peers);
     runtime.handle().spawn(elections.run(stop.clone()));
     let proposals = config.proposals;
     let tasks = runtime.handle().clone();
@@ -175,26 +178,26 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         config,
         dir: dir.to_path_buf(),
         identity,
-        listening,
+        listen_address,
         raft,
         shared,
         snapshots,
         leader,
         members,
-        heard,
-        told,
-        returning,
+        quorum_contact,
+        removal,
+        rollback_check,
         syncs,
-        steps,
+        timings,
         proposals: Semaphore::new(proposals),
         batcher,
-        begun: AtomicU64::new(0),
-        beginning: tokio::sync::Mutex::default(),
+        marked_term: AtomicU64::new(0),
+        marker_lock: tokio::sync::Mutex::default(),
         log_at_start,
         changes: AtomicUsize::new(0),
         server: Mutex::new(Some(server)),
         stop: stop.clone(),
-        runtime: Mutex::new(runtime.started()),
+        runtime: Mutex::new(runtime.into_runtime()),
     });
     tasks.spawn(space::keep_reserve(dir.to_path_buf(), stop.clone()));
     tasks.spawn(settle::run(Arc::downgrade(&group), group.raft.clone(), stop));
@@ -204,7 +207,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
 fn build_runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(RAFT_THREADS)
-        .thread_name(shutdown::THREAD)
+        .thread_name(shutdown::THREAD_NAME)
         .enable_all()
         .build()
 }
@@ -214,22 +217,22 @@ async fn joined<T>(task: JoinHandle<T>) -> Result<T, OpenError> {
 }
 
 /// A runtime that may be dropped from async code when opening fails half-way.
-struct Starting(Option<Runtime>);
+struct RuntimeGuard(Option<Runtime>);
 
-impl Starting {
+impl RuntimeGuard {
     fn handle(&self) -> &tokio::runtime::Handle {
         self.0.as_ref().expect("taken only at the end").handle()
     }
 
-    fn started(mut self) -> Option<Runtime> {
+    fn into_runtime(mut self) -> Option<Runtime> {
         self.0.take()
     }
 }
 
-impl Drop for Starting {
+impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            shutdown::end(runtime);
+            shutdown::shut_down_runtime(runtime);
         }
     }
 }

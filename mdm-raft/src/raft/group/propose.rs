@@ -7,10 +7,10 @@ use openraft::errors::{ClientWriteError, ForwardToLeader};
 use pflex_common::{
     clock::wall_ms,
     size::format_size,
-    telemetry::trace::{Context, Kind, Started},
+    telemetry::trace::{ActiveSpan, Context, Kind},
 };
 
-use super::{Group, LeaderInfo, backing::Backing};
+use super::{Group, LeaderInfo, backing::QuorumState};
 use crate::{
     command::{Body, Command, Outcome},
     raft::{
@@ -21,7 +21,7 @@ use crate::{
 
 /// Default limit on proposals in flight. One sync covers a few hundred; a longer queue would only make clients time
 /// out.
-pub const PROPOSALS: usize = 4_096;
+pub const MAX_PROPOSALS: usize = 4_096;
 
 /// Why a proposal has no outcome. Only `Unknown` may still take effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -65,12 +65,12 @@ impl Group {
         if bytes > COMMAND_BYTES {
             return Err(ProposeError::TooLarge { bytes });
         }
-        let term = match Backing::of(&self.0.raft) {
-            Backing::Elected { term } | Backing::Answered { term, .. } => term,
-            Backing::Deserted { term } => return Err(ProposeError::NotLeader { leader: None, term }),
-            Backing::Follows => return Err(self.elsewhere()),
+        let term = match QuorumState::from_raft(&self.0.raft) {
+            QuorumState::Elected { term } | QuorumState::Acknowledged { term, .. } => term,
+            QuorumState::QuorumLost { term } => return Err(ProposeError::NotLeader { leader: None, term }),
+            QuorumState::NotLeader => return Err(self.not_leader_error()),
         };
-        let span = Context::current().map(|request| Started::within(request, Kind::Internal));
+        let span = Context::current().map(|request| ActiveSpan::child_of(request, Kind::Internal));
         // The bootstrap command is the only one that may precede the leadership marker.
         let bootstraps = matches!(command.body, Some(Body::BootstrapCluster(_)));
         let begun = if bootstraps { Ok(()) } else { self.begin_leadership(term).await };
@@ -79,7 +79,7 @@ impl Group {
             Err(error) => (None, Err(error)),
         };
         if let Some(span) = span {
-            self.0.steps.proposed(span, index, outcome.as_ref().err());
+            self.0.timings.proposed(span, index, outcome.as_ref().err());
         }
         outcome
     }
@@ -88,27 +88,27 @@ impl Group {
     /// reuse revision numbers, and the marker keeps those from being mistaken for revisions that clients have already
     /// seen.
     async fn begin_leadership(&self, term: u64) -> Result<(), ProposeError> {
-        let is_begun = || self.0.begun.load(Ordering::Acquire) == term;
+        let is_begun = || self.0.marked_term.load(Ordering::Acquire) == term;
         if is_begun() {
             return Ok(());
         }
-        let one_at_a_time = tokio::time::timeout(self.0.config.propose_timeout, self.0.beginning.lock()).await;
-        let Ok(_one_at_a_time) = one_at_a_time else { return Err(self.elsewhere()) };
+        let one_at_a_time = tokio::time::timeout(self.0.config.propose_timeout, self.0.marker_lock.lock()).await;
+        let Ok(_one_at_a_time) = one_at_a_time else { return Err(self.not_leader_error()) };
         if is_begun() {
             return Ok(());
         }
         let command = Command::internal(wall_ms(), Body::begin_leadership());
         // Whatever happened to the marker, the caller's command is not in the log, so report `NotLeader`.
-        let outcome = self.write(command.into()).await.1.map_err(|_error| self.elsewhere())?;
+        let outcome = self.write(command.into()).await.1.map_err(|_error| self.not_leader_error())?;
         // Before the cluster is bootstrapped the marker is refused like any command, and must be proposed again later.
         if outcome.error().is_none() {
-            self.0.begun.store(term, Ordering::Release);
+            self.0.marked_term.store(term, Ordering::Release);
         }
         Ok(())
     }
 
     /// Returns a `NotLeader` error that names the leader if another member is known to be it.
-    fn elsewhere(&self) -> ProposeError {
+    fn not_leader_error(&self) -> ProposeError {
         let view = self.0.leader.get();
         let leader = view.leader.filter(|leader| leader.id != self.0.identity.node);
         ProposeError::NotLeader { leader, term: view.term }
@@ -122,13 +122,13 @@ impl Group {
             Ok(Some(Ok(written))) => {
                 (Some(written.log_id.index), written.response.ok_or_else(|| unknown("applied, but without an outcome")))
             }
-            Ok(Some(Err(error))) => (None, Err(self.refused(error))),
+            Ok(Some(Err(error))) => (None, Err(self.propose_error(error))),
             Ok(None) => (None, Err(unknown("raft stopped"))),
             Err(_) => (None, Err(unknown("no quorum answered in time"))),
         }
     }
 
-    fn refused(&self, error: ClientWriteError<TypeConfig>) -> ProposeError {
+    fn propose_error(&self, error: ClientWriteError<TypeConfig>) -> ProposeError {
         match error {
             ClientWriteError::ForwardToLeader(forward) => {
                 let (leader, term) = self.forward(forward);

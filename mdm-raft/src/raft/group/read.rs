@@ -36,7 +36,7 @@ impl Group {
     /// # Errors
     /// When this member does not lead or cannot prove that it does.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        if let Some(term) = self.deserted() {
+        if let Some(term) = self.quorum_lost_term() {
             return Err(ReadError::NotLeader { leader: None, term });
         }
         let timeout = self.0.config.read_timeout;

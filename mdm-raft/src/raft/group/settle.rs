@@ -25,21 +25,21 @@ use crate::{
 };
 
 /// Poll interval.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Grace period for the original caller to finish the change, or to retry it after the leader died.
-const LEFT_ALONE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The log id of a joint membership, and when this leader first saw it.
-type Seen = Option<(Option<LogId>, Instant)>;
+type JointSince = Option<(Option<LogId>, Instant)>;
 
 /// Polls until `stop`, or until the member is dropped.
 pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, stop: CancellationToken) {
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut seen: Seen = None;
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut seen: JointSince = None;
     let work = async {
         loop {
-            looks.tick().await;
+            polls.tick().await;
             // Check without upgrading `group`: if this thread dropped the last handle, it could not wait for the
             // databases to close.
             if pick(&raft.metrics(), |now| now.membership_config.membership().get_joint_config().len()) < 2 {
@@ -48,13 +48,13 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
             }
             // Hold the handle only for this iteration, because the member stops when its last handle is dropped.
             let Some(group) = group.upgrade().map(Group) else { return };
-            seen = look(&group, seen, Instant::now());
-            let Some((_, since)) = seen.filter(|(_, since)| since.elapsed() >= LEFT_ALONE) else { continue };
+            seen = abandoned_change(&group, seen, Instant::now());
+            let Some((_, since)) = seen.filter(|(_, since)| since.elapsed() >= GRACE_PERIOD) else { continue };
             tracing::warn!(
                 "finishing a membership change that has been incomplete for at least {}",
                 format_duration(since.elapsed())
             );
-            match group.settle().await {
+            match group.finish_joint_consensus().await {
                 Ok(()) => tracing::info!(voters = ?group.status().voters, "the membership change is finished"),
                 Err(error) => tracing::warn!("cannot finish the membership change: {error}"),
             }
@@ -68,10 +68,10 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
 }
 
 /// Returns the abandoned joint membership, if any. Keeps the time from `before` if it is still the same one.
-fn look(group: &Group, before: Seen, now: Instant) -> Seen {
+fn abandoned_change(group: &Group, before: JointSince, now: Instant) -> JointSince {
     let metrics = pick(&group.0.raft.metrics(), Clone::clone);
     let membership = &metrics.membership_config;
-    if group.leads().is_none() || membership.membership().get_joint_config().len() < 2 || group.is_changing() {
+    if group.leader_term().is_none() || membership.membership().get_joint_config().len() < 2 || group.is_changing() {
         return None;
     }
     let made = *membership.log_id();

@@ -12,13 +12,13 @@ use super::{Group, Inner};
 use pflex_proto::ids::MdmId;
 
 /// Timeout of a leadership transfer, which takes one message and one election. After it a normal election takes over.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for peer requests in flight.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The name of the Raft runtime's threads.
-pub(super) const THREAD: &str = "raft";
+pub(super) const THREAD_NAME: &str = "raft";
 /// How long to wait for the Raft runtime's tasks and disk work.
-const RUNTIME_END: Duration = Duration::from_secs(5);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Group {
     /// Transfers leadership if this member is the leader, then stops the member and closes its stores. Other clones of
@@ -33,31 +33,31 @@ impl Group {
         self.0.stop.cancel();
         if let Some(server) = take(&self.0.server) {
             // Peer streams that are still open after the timeout are dropped with the runtime.
-            drop(tokio::time::timeout(DRAIN, server).await);
+            drop(tokio::time::timeout(DRAIN_TIMEOUT, server).await);
         }
-        match tokio::time::timeout(RUNTIME_END, self.0.raft.shutdown()).await {
+        match tokio::time::timeout(RUNTIME_SHUTDOWN_TIMEOUT, self.0.raft.shutdown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!("Raft did not shut down cleanly: {error}"),
-            Err(_) => tracing::error!("Raft did not shut down within {} s", RUNTIME_END.as_secs()),
+            Err(_) => tracing::error!("Raft did not shut down within {} s", RUNTIME_SHUTDOWN_TIMEOUT.as_secs()),
         }
         if let Some(runtime) = take(&self.0.runtime) {
             // Waits, so that the databases are closed when this returns.
-            drop(tokio::task::spawn_blocking(move || runtime.shutdown_timeout(RUNTIME_END)).await);
+            drop(tokio::task::spawn_blocking(move || runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT)).await);
         }
     }
 
     /// Transfers leadership if this member is the leader.
     pub async fn hand_over(&self) {
         let mut leader = self.leader();
-        if !leader.get().leading {
+        if !leader.get().is_leader {
             return;
         }
         let Some(successor) = self.successor() else { return };
         tracing::info!(%successor, "transferring leadership before shutdown");
         if self.transfer_leader(successor).await.is_ok() {
             // Wait until the new leader is known here, so that clients can be redirected to it.
-            let taken = leader.wait_for(|view| !view.leading && view.leader.is_some());
-            drop(tokio::time::timeout(HAND_OVER, taken).await);
+            let taken = leader.wait_for(|view| !view.is_leader && view.leader.is_some());
+            drop(tokio::time::timeout(TRANSFER_TIMEOUT, taken).await);
         }
     }
 
@@ -76,14 +76,14 @@ fn take<T>(slot: &Mutex<Option<T>>) -> Option<T> {
 
 /// Shuts the Raft runtime down from synchronous code and waits until its databases are closed. A database that closes
 /// during process exit finds RocksDB's static state destroyed, and aborts the process.
-pub(super) fn end(runtime: Runtime) {
-    if thread::current().name() == Some(THREAD) {
+pub(super) fn shut_down_runtime(runtime: Runtime) {
+    if thread::current().name() == Some(THREAD_NAME) {
         // A thread of the runtime cannot wait for the runtime to end.
         runtime.shutdown_background();
         return;
     }
     // Use a separate thread, because tokio panics if async code blocks on a runtime's shutdown.
-    drop(thread::spawn(move || runtime.shutdown_timeout(RUNTIME_END)).join());
+    drop(thread::spawn(move || runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT)).join());
 }
 
 impl Drop for Inner {
@@ -91,7 +91,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(runtime) = take(&self.runtime) {
-            end(runtime);
+            shut_down_runtime(runtime);
         }
     }
 }

@@ -11,7 +11,7 @@ const CATCHING_UP: Duration = Duration::from_secs(3);
 
 /// This member's membership status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum MemberStatus {
     /// Its store is new, or has not yet received the entry that adds it.
     Waiting,
     /// It is in the membership, as a voter or a learner.
@@ -20,7 +20,7 @@ pub enum Standing {
     Removed,
 }
 
-impl Standing {
+impl MemberStatus {
     /// Returns the status as a lowercase word.
     pub const fn text(self) -> &'static str {
         match self {
@@ -33,17 +33,17 @@ impl Standing {
 
 impl Group {
     /// Whether this member belongs to the group, as far as it knows.
-    pub fn standing(&self) -> Standing {
+    pub fn member_status(&self) -> MemberStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
-        if self.0.told.removed_at().is_some() {
-            Standing::Removed
+        if self.0.removal.removed_at().is_some() {
+            MemberStatus::Removed
         } else if membership.get_node(&self.0.identity.node).is_some() {
-            Standing::Member
-        } else if membership.log_id().is_none() || self.silence() < CATCHING_UP {
-            Standing::Waiting
+            MemberStatus::Member
+        } else if membership.log_id().is_none() || self.since_quorum_contact() < CATCHING_UP {
+            MemberStatus::Waiting
         } else {
-            Standing::Removed
+            MemberStatus::Removed
         }
     }
 }

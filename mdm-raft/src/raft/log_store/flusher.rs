@@ -18,7 +18,7 @@ use std::{
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use crate::raft::{error::StoreError, fatal::FatalHook, steps::Steps, types::TypeConfig};
+use crate::raft::{error::StoreError, fatal::FatalHook, steps::StageTimings, types::TypeConfig};
 
 /// Makes everything written to the write-ahead log so far durable.
 pub trait WalSync: Send {
@@ -31,7 +31,7 @@ pub trait WalSync: Send {
     /// Flushes buffered writes to the operating system without syncing. A later sync covers at least the files as they
     /// are then.
     #[cfg(test)]
-    fn hand_over(&mut self) -> io::Result<()> {
+    fn flush_to_os(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -79,7 +79,7 @@ impl Waiter {
         }
     }
 
-    fn answer(self, result: io::Result<()>) {
+    fn complete(self, result: io::Result<()>) {
         match self {
             Self::Append(callback, _) => callback.io_completed(result),
             // Sending fails only if openraft's core task was dropped.
@@ -101,7 +101,7 @@ struct Shared {
     queue: Mutex<Queue>,
     arrived: Condvar,
     counts: Arc<Counts>,
-    steps: Steps,
+    timings: StageTimings,
 }
 
 impl Shared {
@@ -140,7 +140,7 @@ impl Flusher {
         let mut queue = self.shared.queue();
         if let Some(reason) = queue.poison.clone() {
             drop(queue);
-            waiter.answer(Err(StoreError::Poisoned(reason).into()));
+            waiter.complete(Err(StoreError::Poisoned(reason).into()));
             return;
         }
         queue.waiters.push(waiter);
@@ -157,8 +157,8 @@ impl Flusher {
         SyncCounter(self.shared.counts.clone())
     }
 
-    pub(super) fn steps(&self) -> &Steps {
-        &self.shared.steps
+    pub(super) fn timings(&self) -> &StageTimings {
+        &self.shared.timings
     }
 }
 
@@ -178,15 +178,15 @@ impl Drop for Flusher {
 }
 
 fn run(shared: &Shared, mut sync: Box<dyn WalSync>, fatal: &FatalHook) {
-    while let Some(waiters) = take(shared) {
+    while let Some(waiters) = next_batch(shared) {
         let began = Instant::now();
         match sync.sync() {
             Ok(()) => {
                 shared.counts.writes.fetch_add(waiters.len() as u64, Ordering::Relaxed);
                 shared.counts.syncs.fetch_add(1, Ordering::Relaxed);
                 let last = waiters.iter().filter_map(Waiter::last).max();
-                shared.steps.synced(last, began);
-                waiters.into_iter().for_each(|waiter| waiter.answer(Ok(())));
+                shared.timings.synced(last, began);
+                waiters.into_iter().for_each(|waiter| waiter.complete(Ok(())));
             }
             Err(error) => {
                 fail(shared, waiters, &error, fatal);
@@ -197,7 +197,7 @@ fn run(shared: &Shared, mut sync: Box<dyn WalSync>, fatal: &FatalHook) {
 }
 
 /// Waits for work; `None` when the store closes and nothing is left.
-fn take(shared: &Shared) -> Option<Vec<Waiter>> {
+fn next_batch(shared: &Shared) -> Option<Vec<Waiter>> {
     let mut queue = shared.queue();
     loop {
         if !queue.waiters.is_empty() {
@@ -218,7 +218,7 @@ fn fail(shared: &Shared, mut waiters: Vec<Waiter>, error: &io::Error, fatal: &Fa
         waiters.append(&mut queue.waiters);
     }
     for waiter in waiters {
-        waiter.answer(Err(StoreError::Poisoned(reason.clone()).into()));
+        waiter.complete(Err(StoreError::Poisoned(reason.clone()).into()));
     }
     fatal.call(&format!("a sync of raft.db failed: {reason}"));
 }

@@ -1,16 +1,16 @@
-//! Syncs `raft.db` and records the synced sequence number ([`Mark`]). A log that opens with a lower number has lost
+//! Syncs `raft.db` and records the synced sequence number ([`SyncMark`]). A log that opens with a lower number has lost
 //! acknowledged votes or entries, and is refused.
 
 use std::{io, sync::Arc};
 
-use pflex_common::wal::Mark;
+use pflex_common::wal::SyncMark;
 
 use super::{Database, WalSync};
 
 /// The production `WalSync`: syncs RocksDB's write-ahead log, then advances the sync mark.
 pub(super) struct RocksSync {
     pub(super) db: Arc<Database>,
-    pub(super) mark: Mark,
+    pub(super) mark: SyncMark,
 }
 
 impl WalSync for RocksSync {
@@ -22,7 +22,7 @@ impl WalSync for RocksSync {
     }
 
     #[cfg(test)]
-    fn hand_over(&mut self) -> io::Result<()> {
+    fn flush_to_os(&mut self) -> io::Result<()> {
         self.db.flush_wal(false).map_err(io::Error::other)
     }
 }

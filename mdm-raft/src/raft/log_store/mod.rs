@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - what is on disk is a prefix of what was written: votes, entries, truncations share one write-ahead log;
-//! - a database that lacks something that was synced is refused ([`Mark`]);
+//! - a database that lacks something that was synced is refused ([`SyncMark`]);
 //! - the entries from `purged + 1` to the last have no gap, checked at open and at every read;
 //! - after a failed sync nothing is written or acknowledged.
 
@@ -27,7 +27,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use pflex_common::wal::Mark;
+use pflex_common::wal::SyncMark;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, MultiThreaded};
 
 use flusher::Flusher;
@@ -37,7 +37,7 @@ use super::{
     error::StoreError,
     fatal::FatalHook,
     identity::StoreIdentity,
-    steps::Steps,
+    steps::StageTimings,
     types::{LogId, Vote},
 };
 
@@ -68,7 +68,7 @@ struct Cached {
     committed: Option<LogId>,
     /// `committed` is newer than the value in the database.
     committed_is_unwritten: bool,
-    recent: recent::Recent,
+    recent: recent::EntryCache,
 }
 
 impl LogStore {
@@ -84,7 +84,7 @@ impl LogStore {
     ///
     /// # Errors
     /// When the directory cannot be written.
-    pub(super) fn create_behind(
+    pub(super) fn create_after(
         dir: &Path,
         identity: StoreIdentity,
         purged: LogId,
@@ -92,7 +92,7 @@ impl LogStore {
     ) -> Result<(), StoreError> {
         let path = dir.join(open::NAME);
         open::create(&path, identity)?;
-        open::begin_behind(&path, purged, vote)
+        open::init_after(&path, purged, vote)
     }
 
     /// Opens `raft.db` in `dir`, and verifies its identity and every record.
@@ -117,7 +117,7 @@ impl LogStore {
         let db = Arc::new(open::database(&path, false)?);
         open::check_header(&db, &path, dir, identity)?;
         let cached = open::read_all(&db, &path)?;
-        let mark = Mark::open(&path, db.latest_sequence_number())?;
+        let mark = SyncMark::open(&path, db.latest_sequence_number())?;
         let sync = wrap(Box::new(mark::RocksSync { db: db.clone(), mark }));
         let flusher = Flusher::start(sync, fatal.clone())?;
         Ok(Self(Arc::new(Inner {
@@ -132,14 +132,14 @@ impl LogStore {
 
     /// Disables the cache of recent entries, so that all reads go to the database.
     #[cfg(test)]
-    pub(super) fn forget(self) -> Self {
-        self.0.cached().recent = recent::Recent::of(0);
+    pub(super) fn without_cache(self) -> Self {
+        self.0.cached().recent = recent::EntryCache::with_capacity(0);
         self
     }
 
     /// Returns the recorder of this log's per-entry timings.
-    pub(in crate::raft) fn steps(&self) -> Steps {
-        self.0.flusher.steps().clone()
+    pub(in crate::raft) fn timings(&self) -> StageTimings {
+        self.0.flusher.timings().clone()
     }
 
     /// Returns the counters of durable writes and syncs.

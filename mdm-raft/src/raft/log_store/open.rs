@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pflex_common::wal::{self, Mark};
+use pflex_common::wal::{self, SyncMark};
 use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOptions,
@@ -71,7 +71,7 @@ pub(super) fn database(path: &Path, create: bool) -> Result<Database, StoreError
         return Err(StoreError::Damaged { path: path.into(), what: "the database is missing".into() });
     }
     if !create {
-        wal::mend(path, |copy| {
+        wal::repair(path, |copy| {
             let copy = Database::open_cf_descriptors_read_only(&options(false), copy, columns(), false);
             copy.map(|copy| copy.latest_sequence_number()).map_err(StoreError::database("open", path))
         })?;
@@ -87,7 +87,7 @@ pub(super) fn create(path: &Path, identity: StoreIdentity) -> Result<(), StoreEr
     durable::remove_dir(path).map_err(StoreError::io("clear", path))?;
     durable::make_dir(path).map_err(StoreError::io("create", path))?;
     let db = database(path, true)?;
-    Mark::create(path)?;
+    SyncMark::create(path)?;
     let header = pb::StoreHeader {
         format: FORMAT,
         cluster: identity.cluster.as_bytes().to_vec(),
@@ -101,7 +101,7 @@ pub(super) fn create(path: &Path, identity: StoreIdentity) -> Result<(), StoreEr
 }
 
 /// Durably initialises an empty log to start after `purged`, with `vote`.
-pub(super) fn begin_behind(path: &Path, purged: LogId, vote: Vote) -> Result<(), StoreError> {
+pub(super) fn init_after(path: &Path, purged: LogId, vote: Vote) -> Result<(), StoreError> {
     let db = database(path, false)?;
     let meta = db.cf_handle(META).expect("opened with this column family");
     let mut batch = WriteBatch::default();

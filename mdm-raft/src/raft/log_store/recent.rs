@@ -11,39 +11,39 @@ use openraft::EntryPayload;
 use crate::raft::types::Entry;
 
 /// Maximum cached entries: several replication batches.
-const ENTRIES: usize = 2_048;
+const MAX_ENTRIES: usize = 2_048;
 /// Maximum cached bytes.
-const BYTES: usize = 8 << 20;
+const MAX_BYTES: usize = 8 << 20;
 /// Estimated size of an entry without its command.
 const ENVELOPE: usize = 64;
 
 /// The newest entries, oldest first.
-pub(super) struct Recent {
+pub(super) struct EntryCache {
     entries: VecDeque<Entry>,
     bytes: usize,
-    most: usize,
+    capacity: usize,
 }
 
-impl Default for Recent {
+impl Default for EntryCache {
     fn default() -> Self {
-        Self::of(ENTRIES)
+        Self::with_capacity(MAX_ENTRIES)
     }
 }
 
-impl Recent {
-    /// Creates a cache of at most `most` entries.
-    pub(super) const fn of(most: usize) -> Self {
-        Self { entries: VecDeque::new(), bytes: 0, most }
+impl EntryCache {
+    /// Creates a cache of at most `capacity` entries.
+    pub(super) const fn with_capacity(capacity: usize) -> Self {
+        Self { entries: VecDeque::new(), bytes: 0, capacity }
     }
 
     /// Adds an appended entry. The cache is cleared first if the entry does not follow the last one.
     pub(super) fn push(&mut self, entry: Entry) {
         if self.entries.back().is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
-            *self = Self::of(self.most);
+            *self = Self::with_capacity(self.capacity);
         }
         self.bytes += size(&entry);
         self.entries.push_back(entry);
-        while self.entries.len() > self.most || (self.bytes > BYTES && self.entries.len() > 1) {
+        while self.entries.len() > self.capacity || (self.bytes > MAX_BYTES && self.entries.len() > 1) {
             self.pop_front();
         }
     }
@@ -98,8 +98,8 @@ mod tests {
     use super::*;
     use crate::raft::{tests::kit::entry, types::log_id};
 
-    fn filled(range: std::ops::Range<u64>) -> Recent {
-        let mut recent = Recent::default();
+    fn filled(range: std::ops::Range<u64>) -> EntryCache {
+        let mut recent = EntryCache::default();
         range.for_each(|index| recent.push(entry(1, index)));
         recent
     }
@@ -109,20 +109,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_it_keeps_is_left_to_the_database() {
+    fn evicted_entries_are_left_to_the_database() {
         let recent = filled(5..10);
         assert_eq!(indexes(recent.read(5, 8, usize::MAX)), Some(vec![5, 6, 7]));
         assert_eq!(indexes(recent.read(8, 99, usize::MAX)), Some(vec![8, 9]));
         assert_eq!(indexes(recent.read(8, 99, 1)), Some(vec![8]), "at least one");
         assert_eq!(indexes(recent.read(10, 11, usize::MAX)), Some(vec![]));
         assert_eq!(recent.read(4, 8, usize::MAX), None);
-        assert_eq!(Recent::default().read(1, 2, usize::MAX), None);
-        let many = filled(0..ENTRIES as u64 + 3);
+        assert_eq!(EntryCache::default().read(1, 2, usize::MAX), None);
+        let many = filled(0..MAX_ENTRIES as u64 + 3);
         assert_eq!((many.read(2, 4, usize::MAX), indexes(many.read(3, 4, usize::MAX))), (None, Some(vec![3])));
     }
 
     #[test]
-    fn it_is_cut_like_the_log() {
+    fn the_cache_is_truncated_and_purged_like_the_log() {
         let mut recent = filled(5..10);
         recent.truncate_after(Some(7));
         recent.push(Entry { log_id: log_id(2, 8), ..entry(1, 8) });

@@ -41,9 +41,9 @@ impl Reclaimer {
     }
 
     /// Called after the entries below `end` were purged. Starts a round if one is due.
-    pub(super) fn cut(&self, db: &Arc<Database>, end: u64) {
+    pub(super) fn purged(&self, db: &Arc<Database>, end: u64) {
         let db = Arc::clone(db);
-        self.cut_with(end, move |end| {
+        self.purged_with(end, move |end| {
             // Only warn: if the disk is failing, the next append fails too and stops the process.
             if let Err(error) = reclaim(&db, end) {
                 tracing::warn!("cannot reclaim the disk space of purged log entries: {error}");
@@ -51,7 +51,7 @@ impl Reclaimer {
         });
     }
 
-    fn cut_with(&self, end: u64, reclaim: impl Fn(u64) + Send + 'static) {
+    fn purged_with(&self, end: u64, reclaim: impl Fn(u64) + Send + 'static) {
         if self.appended.load(Ordering::Relaxed) < EVERY_BYTES {
             return;
         }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_cut_during_a_slow_round_gets_a_round_of_its_own() {
+    fn a_purge_during_a_slow_round_triggers_another_round() {
         let reclaimer = Reclaimer::default();
         let (begin, began) = mpsc::channel();
         let (finish, finished) = mpsc::channel();
@@ -123,12 +123,12 @@ mod tests {
             lock(&finished).recv().unwrap();
         };
         reclaimer.appended(EVERY_BYTES as usize);
-        reclaimer.cut_with(10, slow);
+        reclaimer.purged_with(10, slow);
         assert_eq!(began.recv(), Ok(10));
 
         reclaimer.appended(EVERY_BYTES as usize);
-        reclaimer.cut_with(20, |_| unreachable!("one round at a time"));
-        reclaimer.cut_with(30, |_| unreachable!("one round at a time"));
+        reclaimer.purged_with(20, |_| unreachable!("one round at a time"));
+        reclaimer.purged_with(30, |_| unreachable!("one round at a time"));
         finish.send(()).unwrap();
         assert_eq!(began.recv(), Ok(30), "the newest cut of the two");
         finish.send(()).unwrap();

@@ -75,7 +75,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.0.reclaimer.appended(batch.size_in_bytes());
         self.0.write(batch)?;
         let last = entries.last().map_or(0, |entry| entry.log_id.index);
-        self.0.flusher.steps().written(last);
+        self.0.flusher.timings().written(last);
         {
             let mut cached = self.0.cached();
             for entry in entries {
@@ -117,7 +117,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             cached.last = Some(upto);
         }
         drop(cached);
-        self.0.reclaimer.cut(&self.0.db, upto.index + 1);
+        self.0.reclaimer.purged(&self.0.db, upto.index + 1);
         Ok(())
     }
 }

@@ -14,8 +14,8 @@ use openraft::{
     },
 };
 use pflex_common::{
-    certificate::Part,
-    net::{Endpoint, Expected, ParseEndpointError, TlsContext, connect_lazy},
+    certificate::ProcessRole,
+    net::{Endpoint, ExpectedPeer, ParseEndpointError, TlsContext, connect_lazy},
 };
 use pflex_proto::ids::MdmId;
 use tokio::sync::mpsc;
@@ -23,7 +23,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
-    APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, links::Links, standing::Told, stream,
+    APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, links::FaultInjector,
+    standing::RemovalNotice, stream,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
@@ -31,7 +32,7 @@ use crate::{
         codec,
         identity::StoreIdentity,
         snapshot::SnapshotHandle,
-        steps::Steps,
+        steps::StageTimings,
         types::{MdmNode, TypeConfig, Vote},
     },
 };
@@ -53,22 +54,27 @@ enum Purpose {
 /// Creates clients for peers and caches their connections.
 pub(in crate::raft) struct PeerFactory {
     identity: StoreIdentity,
-    links: Links,
-    told: Told,
-    steps: Steps,
+    links: FaultInjector,
+    removal: RemovalNotice,
+    timings: StageTimings,
     tls: TlsContext,
     // openraft creates a new client for each vote, so connections are cached: one per peer, address and purpose.
     channels: HashMap<(MdmId, String, Purpose), Channel>,
 }
 
 impl PeerFactory {
-    pub(in crate::raft) fn new(identity: StoreIdentity, links: Links, told: Told, tls: &TlsContext) -> Self {
-        Self { identity, links, told, steps: Steps::default(), tls: tls.clone(), channels: HashMap::new() }
+    pub(in crate::raft) fn new(
+        identity: StoreIdentity,
+        links: FaultInjector,
+        removal: RemovalNotice,
+        tls: &TlsContext,
+    ) -> Self {
+        Self { identity, links, removal, timings: StageTimings::default(), tls: tls.clone(), channels: HashMap::new() }
     }
 
-    /// Makes the clients record peers' acknowledgements in `steps`.
-    pub(in crate::raft) fn with_steps(self, steps: Steps) -> Self {
-        Self { steps, ..self }
+    /// Makes the clients record peers' acknowledgements in `timings`.
+    pub(in crate::raft) fn with_timings(self, timings: StageTimings) -> Self {
+        Self { timings, ..self }
     }
 
     fn peer(&mut self, target: MdmId, node: &MdmNode, purpose: Purpose) -> Peer {
@@ -85,8 +91,8 @@ impl PeerFactory {
                 .max_decoding_message_size(MESSAGE_BYTES)
                 .max_encoding_message_size(MESSAGE_BYTES)
         });
-        let (links, told, steps) = (self.links.clone(), self.told.clone(), self.steps.clone());
-        Peer { me: self.identity.node, target, ends, client, purpose, links, told, steps }
+        let (links, removal, timings) = (self.links.clone(), self.removal.clone(), self.timings.clone());
+        Peer { me: self.identity.node, target, ends, client, purpose, links, removal, timings }
     }
 
     /// Returns the cached channel, which connects on first use and reconnects after a failure.
@@ -105,7 +111,7 @@ impl PeerFactory {
             .http2_keep_alive_interval(Duration::from_secs(5))
             .keep_alive_timeout(Duration::from_secs(5))
             .keep_alive_while_idle(true);
-        let expected = Expected::exactly(Part::Mdm, target.get());
+        let expected = ExpectedPeer::exactly(ProcessRole::Mdm, target.get());
         let channel = connect_lazy(&endpoint, &parsed, expected, &self.tls);
         self.channels.insert(key, channel.clone());
         Ok(channel)
@@ -137,9 +143,9 @@ pub(in crate::raft) struct Peer {
     ends: pb::Ends,
     client: Result<Client, String>,
     purpose: Purpose,
-    links: Links,
-    told: Told,
-    steps: Steps,
+    links: FaultInjector,
+    removal: RemovalNotice,
+    timings: StageTimings,
 }
 
 impl Peer {
@@ -147,13 +153,13 @@ impl Peer {
         &self.ends
     }
 
-    pub(super) const fn links(&self) -> &Links {
+    pub(super) const fn links(&self) -> &FaultInjector {
         &self.links
     }
 
     /// Records that the peer has durably stored all entries up to `index`.
     pub(super) fn acknowledged(&self, index: u64) {
-        self.steps.acknowledged(self.target, index);
+        self.timings.acknowledged(self.target, index);
     }
 
     /// Makes one RPC with a deadline. Every failure is returned as an error, so a timeout never counts as a granted
@@ -167,8 +173,8 @@ impl Peer {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        if self.links.are_cut() {
-            return Err(Self::cut());
+        if self.links.is_partitioned() {
+            return Err(Self::partition_error());
         }
         let client = self.client.clone();
         let client = client.map_err(|reason| RPCError::Unreachable(Unreachable::from_string(reason)))?;
@@ -179,7 +185,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn cut() -> RPCError<TypeConfig> {
+    pub(super) fn partition_error() -> RPCError<TypeConfig> {
         RPCError::Unreachable(Unreachable::from_string("this member is partitioned by fault injection"))
     }
 
@@ -216,7 +222,7 @@ impl Peer {
 
     fn vote_reply(&self, reply: pb::VoteReply) -> RpcResult<VoteResponse<TypeConfig>> {
         if let Some(at) = reply.excluded_by {
-            self.told.removed(codec::log_id_from_pb(at));
+            self.removal.record(codec::log_id_from_pb(at));
         }
         let vote = reply.vote.map(codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"))?;
         Ok(VoteResponse::new(vote, reply.last_log.map(codec::log_id_from_pb), reply.granted))

@@ -8,22 +8,22 @@ use std::{
 
 /// The time of the last contact with a quorum. Clones share it.
 #[derive(Clone, Debug)]
-pub(in crate::raft) struct Heard(Arc<Mutex<Instant>>);
+pub(in crate::raft) struct QuorumContact(Arc<Mutex<Instant>>);
 
-impl Heard {
+impl QuorumContact {
     /// Counts startup as a contact.
     pub(in crate::raft) fn new(now: Instant) -> Self {
         Self(Arc::new(Mutex::new(now)))
     }
 
     /// Records that at `at` this member accepted a leader's message, or a quorum accepted one of its own.
-    pub(in crate::raft) fn note(&self, at: Instant) {
+    pub(in crate::raft) fn record(&self, at: Instant) {
         let mut last = self.last();
         *last = at.max(*last);
     }
 
     /// Returns the time since the last contact.
-    pub(in crate::raft) fn silence(&self, now: Instant) -> Duration {
+    pub(in crate::raft) fn elapsed(&self, now: Instant) -> Duration {
         now.saturating_duration_since(*self.last())
     }
 

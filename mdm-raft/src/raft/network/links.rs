@@ -13,29 +13,29 @@ pub const INSTALL_STEPS: u32 = 4;
 
 /// The injected faults of one member. Clones share them.
 #[derive(Clone, Default, Debug)]
-pub struct Links(Arc<Faults>);
+pub struct FaultInjector(Arc<Faults>);
 
 #[derive(Default, Debug)]
 struct Faults {
-    cut: AtomicBool,
+    partitioned: AtomicBool,
     /// The installation step after which to fail; 0 disables the fault.
     install_fails_at: AtomicU32,
-    cut_between: AtomicBool,
+    partition_in_joint_consensus: AtomicBool,
 }
 
-impl Links {
+impl FaultInjector {
     /// Partitions this member: blocks its Raft traffic in both directions.
-    pub fn cut(&self) {
-        self.0.cut.store(true, Ordering::Relaxed);
+    pub fn partition(&self) {
+        self.0.partitioned.store(true, Ordering::Relaxed);
     }
 
     /// Heals the partition.
-    pub fn mend(&self) {
-        self.0.cut.store(false, Ordering::Relaxed);
+    pub fn heal(&self) {
+        self.0.partitioned.store(false, Ordering::Relaxed);
     }
 
-    pub(in crate::raft) fn are_cut(&self) -> bool {
-        self.0.cut.load(Ordering::Relaxed)
+    pub(in crate::raft) fn is_partitioned(&self) -> bool {
+        self.0.partitioned.load(Ordering::Relaxed)
     }
 
     /// Makes snapshot installations fail after `step`, as if the process crashed there. 0 disables the fault.
@@ -44,24 +44,24 @@ impl Links {
     }
 
     /// Partitions the member as soon as it has applied a joint membership, before it can propose the final one.
-    pub fn cut_between_the_steps_of_a_change(&self) {
-        self.0.cut_between.store(true, Ordering::Relaxed);
+    pub fn partition_in_joint_consensus(&self) {
+        self.0.partition_in_joint_consensus.store(true, Ordering::Relaxed);
     }
 
-    /// Cancels `cut_between_the_steps_of_a_change`.
+    /// Cancels `partition_in_joint_consensus`.
     pub fn disarm(&self) {
-        self.0.cut_between.store(false, Ordering::Relaxed);
+        self.0.partition_in_joint_consensus.store(false, Ordering::Relaxed);
     }
 
     /// Hook that is called while a joint membership is applied.
-    pub(in crate::raft) fn between_two_sets_of_voters(&self) {
-        if self.0.cut_between.load(Ordering::Relaxed) {
-            self.cut();
+    pub(in crate::raft) fn on_joint_membership(&self) {
+        if self.0.partition_in_joint_consensus.load(Ordering::Relaxed) {
+            self.partition();
         }
     }
 
     /// Hook that is called after each installation step. Returns the injected error, if any.
-    pub(in crate::raft) fn installed(&self, step: u32) -> io::Result<()> {
+    pub(in crate::raft) fn on_install_step(&self, step: u32) -> io::Result<()> {
         if self.0.install_fails_at.load(Ordering::Relaxed) == step {
             return Err(io::Error::other(format!("injected failure after step {step}")));
         }

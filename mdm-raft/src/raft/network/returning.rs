@@ -20,45 +20,51 @@ use std::{
 
 /// The longest wait for reports from SDSs. Those that start with the MDMs call within a second or two; others may stay
 /// down, and the cluster needs a leader without them.
-const LISTENS: Duration = Duration::from_secs(3);
+const REPORT_WAIT: Duration = Duration::from_secs(3);
 /// The wait if the state has no SDSs. It may just not have caught up with the log yet, which takes milliseconds.
-const LISTENS_TO_NOBODY: Duration = Duration::from_millis(500);
+const REPORT_WAIT_WITHOUT_SERVERS: Duration = Duration::from_millis(500);
 
-/// Maximum number of distinct SDSs that are tracked, and so the most that are waited for during [`LISTENS`].
-const MOST: usize = 256;
+/// Maximum number of distinct SDSs that are tracked, and so the most that are waited for during [`REPORT_WAIT`].
+const MAX_TRACKED_SERVERS: usize = 256;
 
 /// The state of the rollback check. Clones share it.
 #[derive(Clone, Debug)]
-pub(in crate::raft) struct Returning(Arc<Shared>);
+pub(in crate::raft) struct RollbackCheck(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     /// The check has ended. Atomic because every client call reads it, for the life of the process.
     over: AtomicBool,
-    heard: Mutex<Heard>,
+    evidence: Mutex<Evidence>,
 }
 
 #[derive(Debug)]
-struct Heard {
+struct Evidence {
     since: Instant,
     /// Reports are still being collected, so no vote may be granted.
-    listens: bool,
+    is_collecting: bool,
     servers: BTreeSet<String>,
     /// The highest log index that a caller has reported.
-    followed: u64,
+    seen_index: u64,
     /// The highest commit index received from a leader.
     committed: u64,
     /// The first commit index that a leader reported for an entry of its own term. Only such an index is sure to cover
     /// everything that earlier leaders committed.
-    whole_with: Option<u64>,
+    complete_at: Option<u64>,
 }
 
-impl Returning {
+impl RollbackCheck {
     /// Starts the check.
     pub(in crate::raft) fn new(now: Instant) -> Self {
-        let heard =
-            Heard { since: now, listens: true, servers: BTreeSet::new(), followed: 0, committed: 0, whole_with: None };
-        Self(Arc::new(Shared { over: AtomicBool::new(false), heard: Mutex::new(heard) }))
+        let evidence = Evidence {
+            since: now,
+            is_collecting: true,
+            servers: BTreeSet::new(),
+            seen_index: 0,
+            committed: 0,
+            complete_at: None,
+        };
+        Self(Arc::new(Shared { over: AtomicBool::new(false), evidence: Mutex::new(evidence) }))
     }
 
     /// Ends the check, because the log is complete or no member has the missing entries.
@@ -71,58 +77,61 @@ impl Returning {
     }
 
     /// Records that `caller` has seen log index `followed`.
-    pub(in crate::raft) fn hear(&self, caller: &str, followed: u64) {
-        let mut heard = self.heard();
-        heard.followed = heard.followed.max(followed);
+    pub(in crate::raft) fn record_seen_index(&self, caller: &str, followed: u64) {
+        let mut evidence = self.evidence();
+        evidence.seen_index = evidence.seen_index.max(followed);
         // Only SDSs count towards the majority, because their number is known. A client's index is used all the same.
-        if caller.starts_with("sds ") && heard.servers.len() < MOST && !heard.servers.contains(caller) {
-            heard.servers.insert(caller.to_owned());
+        if caller.starts_with("sds ")
+            && evidence.servers.len() < MAX_TRACKED_SERVERS
+            && !evidence.servers.contains(caller)
+        {
+            evidence.servers.insert(caller.to_owned());
         }
     }
 
     /// Records a leader's commit index. `own` means that the entry is of the leader's own term.
-    pub(in crate::raft) fn led(&self, committed: u64, own: bool) {
+    pub(in crate::raft) fn record_leader_commit(&self, committed: u64, own: bool) {
         if self.is_over() {
             return;
         }
-        let mut heard = self.heard();
-        heard.committed = heard.committed.max(committed);
+        let mut evidence = self.evidence();
+        evidence.committed = evidence.committed.max(committed);
         if own {
-            heard.whole_with.get_or_insert(committed);
+            evidence.complete_at.get_or_insert(committed);
         }
     }
 
     /// Whether `applied` covers the leader's first own commit and every index that callers reported.
-    pub(in crate::raft) fn is_whole(&self, applied: Option<u64>) -> bool {
-        let heard = self.heard();
-        heard.whole_with.is_some_and(|entry| applied.unwrap_or(0) >= entry.max(heard.followed))
+    pub(in crate::raft) fn is_log_complete(&self, applied: Option<u64>) -> bool {
+        let evidence = self.evidence();
+        evidence.complete_at.is_some_and(|entry| applied.unwrap_or(0) >= entry.max(evidence.seen_index))
     }
 
     /// Whether this member must keep waiting for reports before it takes part in elections. The wait ends on timeout,
     /// or once a majority of the `servers` SDSs has reported, since most SDSs have seen any committed entry.
-    pub(in crate::raft) fn listens(&self, now: Instant, servers: usize) -> bool {
-        let mut heard = self.heard();
-        let patience = if servers == 0 { LISTENS_TO_NOBODY } else { LISTENS };
-        let enough = (servers / 2 + 1).min(MOST);
-        heard.listens = heard.servers.len() < enough && now.duration_since(heard.since) < patience;
-        heard.listens
+    pub(in crate::raft) fn is_collecting(&self, now: Instant, servers: usize) -> bool {
+        let mut evidence = self.evidence();
+        let timeout = if servers == 0 { REPORT_WAIT_WITHOUT_SERVERS } else { REPORT_WAIT };
+        let enough = (servers / 2 + 1).min(MAX_TRACKED_SERVERS);
+        evidence.is_collecting = evidence.servers.len() < enough && now.duration_since(evidence.since) < timeout;
+        evidence.is_collecting
     }
 
     /// Whether this member, whose log ends at `last`, must refuse its vote to a candidate whose log ends at `theirs`.
-    pub(in crate::raft) fn refuses(&self, last: Option<u64>, theirs: Option<u64>) -> bool {
-        let listens = self.heard().listens;
-        !self.is_over() && (listens || self.lacks(last).is_some_and(|entry| theirs.unwrap_or(0) < entry))
+    pub(in crate::raft) fn must_refuse_vote(&self, last: Option<u64>, theirs: Option<u64>) -> bool {
+        let listens = self.evidence().is_collecting;
+        !self.is_over() && (listens || self.missing_index(last).is_some_and(|entry| theirs.unwrap_or(0) < entry))
     }
 
     /// Returns the highest index known to be committed, if the check is running and a log that ends at `last` lacks it.
-    pub(in crate::raft) fn lacks(&self, last: Option<u64>) -> Option<u64> {
-        let heard = self.heard();
-        let committed = heard.followed.max(heard.committed);
+    pub(in crate::raft) fn missing_index(&self, last: Option<u64>) -> Option<u64> {
+        let evidence = self.evidence();
+        let committed = evidence.seen_index.max(evidence.committed);
         (!self.is_over() && last.unwrap_or(0) < committed).then_some(committed)
     }
 
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.0.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn evidence(&self) -> MutexGuard<'_, Evidence> {
+        self.0.evidence.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -131,47 +140,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_listens_until_most_servers_have_spoken_or_its_patience_ends() {
+    fn reports_are_collected_until_most_servers_called_or_the_timeout() {
         let start = Instant::now();
-        let returning = Returning::new(start);
-        assert!(returning.listens(start, 3));
-        returning.hear("sds s1", 5);
-        returning.hear("sds s1", 5);
-        assert!(returning.listens(start, 3), "the same one again says nothing new");
-        assert!(!returning.listens(start + LISTENS, 3));
-        returning.hear("sds s2", 7);
-        assert!(!returning.listens(start, 3));
-        let returning = Returning::new(start);
-        assert!(returning.listens(start, 0), "the state may know of servers in a moment");
-        assert!(!returning.listens(start + LISTENS_TO_NOBODY, 0), "nobody is there to listen to");
+        let check = RollbackCheck::new(start);
+        assert!(check.is_collecting(start, 3));
+        check.record_seen_index("sds s1", 5);
+        check.record_seen_index("sds s1", 5);
+        assert!(check.is_collecting(start, 3), "the same one again says nothing new");
+        assert!(!check.is_collecting(start + REPORT_WAIT, 3));
+        check.record_seen_index("sds s2", 7);
+        assert!(!check.is_collecting(start, 3));
+        let check = RollbackCheck::new(start);
+        assert!(check.is_collecting(start, 0), "the state may know of servers in a moment");
+        assert!(!check.is_collecting(start + REPORT_WAIT_WITHOUT_SERVERS, 0), "nobody is there to listen to");
     }
 
     #[test]
-    fn what_was_followed_is_lacking_until_the_log_has_it() {
+    fn a_reported_index_is_missing_until_the_log_has_it() {
         let (start, last) = (Instant::now(), Some(6));
-        let returning = Returning::new(start);
-        assert!(returning.refuses(last, Some(9)), "nobody has spoken yet");
-        assert_eq!(returning.lacks(None), None);
-        returning.hear("sds s1", 7);
-        returning.hear("sdc c1", 5);
-        assert!(returning.listens(start, 2), "a client is no server");
-        assert!(!returning.listens(start, 1));
-        assert_eq!((returning.lacks(last), returning.lacks(None), returning.lacks(Some(7))), (Some(7), Some(7), None));
-        assert!(
-            returning.refuses(last, last) && !returning.refuses(last, Some(7)) && !returning.refuses(Some(7), last)
+        let check = RollbackCheck::new(start);
+        assert!(check.must_refuse_vote(last, Some(9)), "nobody has spoken yet");
+        assert_eq!(check.missing_index(None), None);
+        check.record_seen_index("sds s1", 7);
+        check.record_seen_index("sdc c1", 5);
+        assert!(check.is_collecting(start, 2), "a client is no server");
+        assert!(!check.is_collecting(start, 1));
+        assert_eq!(
+            (check.missing_index(last), check.missing_index(None), check.missing_index(Some(7))),
+            (Some(7), Some(7), None)
         );
-        returning.end();
-        assert!(returning.lacks(last).is_none() && !returning.refuses(last, last));
+        assert!(
+            check.must_refuse_vote(last, last)
+                && !check.must_refuse_vote(last, Some(7))
+                && !check.must_refuse_vote(Some(7), last)
+        );
+        check.end();
+        assert!(check.missing_index(last).is_none() && !check.must_refuse_vote(last, last));
     }
 
     #[test]
-    fn a_leader_is_only_the_end_of_it_when_the_log_has_all_that_it_had() {
-        let returning = Returning::new(Instant::now());
-        returning.led(7, false);
-        assert!(!returning.is_whole(Some(7)), "the leader does not know yet whether there is more");
-        returning.led(9, true);
-        assert!(!returning.is_whole(Some(8)) && returning.is_whole(Some(9)));
-        returning.hear("sds s1", 12);
-        assert!(!returning.is_whole(Some(11)), "it is not the newest leader");
+    fn the_check_ends_only_when_the_log_reaches_the_leaders_commit() {
+        let check = RollbackCheck::new(Instant::now());
+        check.record_leader_commit(7, false);
+        assert!(!check.is_log_complete(Some(7)), "the leader does not know yet whether there is more");
+        check.record_leader_commit(9, true);
+        assert!(!check.is_log_complete(Some(8)) && check.is_log_complete(Some(9)));
+        check.record_seen_index("sds s1", 12);
+        assert!(!check.is_log_complete(Some(11)), "it is not the newest leader");
     }
 }

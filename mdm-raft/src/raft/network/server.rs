@@ -15,14 +15,15 @@ use openraft::{
     },
 };
 use pflex_common::{
-    certificate::{Member, Part},
+    certificate::{ProcessIdentity, ProcessRole},
     net::Peer,
 };
 use pflex_proto::ids::MdmId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, heard::Heard, links::Links, returning::Returning, standing::Told,
+    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, heard::QuorumContact, links::FaultInjector, returning::RollbackCheck,
+    standing::RemovalNotice,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{
@@ -42,48 +43,48 @@ use crate::{
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
 /// A Raft group counts as having a leader if one was heard within this time, which is long enough to span an election.
-const LED: Duration = Duration::from_secs(3);
+const LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
 
 /// Checks incoming peer requests and records what they reveal about the leader. Clones share the state.
 #[derive(Clone)]
-struct Gate {
+struct PeerValidator {
     identity: StoreIdentity,
     raft: Raft<TypeConfig, StateStore>,
-    links: Links,
-    heard: Heard,
-    told: Told,
-    returning: Returning,
+    links: FaultInjector,
+    quorum_contact: QuorumContact,
+    removal: RemovalNotice,
+    rollback_check: RollbackCheck,
     /// The applied state, which lists removed members.
     state: SharedState,
     /// The caller's identity from its certificate, if it has one.
-    caller: Option<Member>,
+    caller: Option<ProcessIdentity>,
 }
 
 /// The Raft port of one member.
 pub(in crate::raft) struct PeerService {
-    gate: Gate,
+    validator: PeerValidator,
     raft: Raft<TypeConfig, StateStore>,
     snapshots: Arc<SnapshotStore>,
     // Receive one snapshot at a time; two would only compete for the disk.
     receiving: tokio::sync::Mutex<()>,
 }
 
-impl Gate {
+impl PeerValidator {
     /// Returns a copy with `caller` set from the request's certificate.
-    fn asked_by<T>(&self, request: &Request<T>) -> Self {
+    fn for_request<T>(&self, request: &Request<T>) -> Self {
         Self { caller: request.extensions().get::<Peer>().and_then(Peer::member).copied(), ..self.clone() }
     }
 
     /// Refuses a request whose sender or recipient is not the expected member and store (S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
-        if self.links.are_cut() {
+        if self.links.is_partitioned() {
             return Err(Status::unavailable("this member is partitioned by fault injection"));
         }
         let refuse = |what: String| Err(Status::failed_precondition(what));
         let ends =
             ends.ok_or_else(|| Status::invalid_argument("the request does not name its sender and recipient"))?;
         let mine = &self.identity;
-        if let Some(caller) = self.caller.filter(|caller| caller.part != Part::Mdm || caller.id != ends.from) {
+        if let Some(caller) = self.caller.filter(|caller| caller.role != ProcessRole::Mdm || caller.id != ends.from) {
             return refuse(format!("the caller claims to be MDM {}, but its certificate is for {caller}", ends.from));
         }
         if ends.cluster != mine.cluster.as_bytes() {
@@ -116,12 +117,12 @@ impl Gate {
     /// otherwise take over the Raft group.
     fn check_leader(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         self.check(ends)?;
-        self.refuse_returning(ends)
+        self.refuse_removed_leader(ends)
     }
 
     /// Refuses a removed member as long as the Raft group has another leader. Without one, the caller may have been
     /// re-added by an entry that this member lacks and can get only from the caller.
-    fn refuse_returning(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
+    fn refuse_removed_leader(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         let Some(caller) = ends.map(|ends| MdmId(ends.from)) else { return Ok(()) };
         let (membership, leader) =
             pick(&self.raft.metrics(), |seen| (seen.membership_config.clone(), seen.current_leader));
@@ -129,9 +130,12 @@ impl Gate {
         if is_member || !self.state.read(|state| state.is_removed_mdm(caller)).1 {
             return Ok(());
         }
-        let leads = leader == Some(self.identity.node);
-        let follows = || leader.is_some_and(|leader| leader != caller) && self.heard.silence(Instant::now()) < LED;
-        if leads || follows() {
+        let is_leader = leader == Some(self.identity.node);
+        let follows = || {
+            leader.is_some_and(|leader| leader != caller)
+                && self.quorum_contact.elapsed(Instant::now()) < LEADER_CONTACT_WINDOW
+        };
+        if is_leader || follows() {
             return Err(Status::failed_precondition(format!(
                 "MDM {caller} was removed from the cluster, which has another leader"
             )));
@@ -140,16 +144,16 @@ impl Gate {
     }
 
     /// Records contact with a current leader: its append was accepted, or refused only for a log conflict.
-    fn led(&self) {
-        self.heard.note(Instant::now());
-        self.told.belongs();
+    fn record_leader_contact(&self) {
+        self.quorum_contact.record(Instant::now());
+        self.removal.clear();
     }
 
     /// Passes the leader's commit index to the rollback check. The index is valid even if the append fails.
-    fn note_committed(&self, append: &AppendEntriesRequest<TypeConfig>) {
+    fn record_committed(&self, append: &AppendEntriesRequest<TypeConfig>) {
         if let Some(committed) = &append.leader_commit {
             let own = committed.committed_leader_id().term == append.vote.leader_id().term;
-            self.returning.led(committed.index, own);
+            self.rollback_check.record_leader_commit(committed.index, own);
         }
     }
 
@@ -159,7 +163,7 @@ impl Gate {
         requests: Streaming<pb::AppendRequest>,
         refused: Arc<OnceLock<Status>>,
     ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
-        futures::stream::unfold((self, requests, None), move |(gate, mut requests, mut ends)| {
+        futures::stream::unfold((self, requests, None), move |(validator, mut requests, mut ends)| {
             let refused = refused.clone();
             async move {
                 let rpc = async {
@@ -168,13 +172,13 @@ impl Gate {
                         ends = Some(named);
                     }
                     // Check every request: the caller may have been removed or partitioned since the first.
-                    gate.check_leader(ends.as_ref())?;
+                    validator.check_leader(ends.as_ref())?;
                     let append = append_request(request)?;
-                    gate.note_committed(&append);
+                    validator.record_committed(&append);
                     Ok(Some(append))
                 };
                 match rpc.await {
-                    Ok(rpc) => rpc.map(|rpc| (rpc, (gate, requests, ends))),
+                    Ok(rpc) => rpc.map(|rpc| (rpc, (validator, requests, ends))),
                     Err(status) => {
                         // Cannot fail: this is the only writer, and the stream ends here.
                         drop(refused.set(status));
@@ -191,18 +195,27 @@ impl PeerService {
         identity: StoreIdentity,
         raft: Raft<TypeConfig, StateStore>,
         snapshots: Arc<SnapshotStore>,
-        links: Links,
-        (heard, told, returning): (Heard, Told, Returning),
+        links: FaultInjector,
+        (quorum_contact, removal, rollback_check): (QuorumContact, RemovalNotice, RollbackCheck),
         state: SharedState,
     ) -> RaftPeerServer<Self> {
-        let gate = Gate { identity, raft: raft.clone(), links, heard, told, returning, state, caller: None };
-        let service = Self { gate, raft, snapshots, receiving: tokio::sync::Mutex::new(()) };
+        let validator = PeerValidator {
+            identity,
+            raft: raft.clone(),
+            links,
+            quorum_contact,
+            removal,
+            rollback_check,
+            state,
+            caller: None,
+        };
+        let service = Self { validator, raft, snapshots, receiving: tokio::sync::Mutex::new(()) };
         RaftPeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
     }
     /// Returns the log id of the applied membership if it excludes the caller and the caller's log ends before it. A
     /// caller with a longer log may have been re-added by an entry not seen here, and refusing it could leave lagging
     /// members without any leader.
-    fn excludes(&self, request: &pb::VoteRequest) -> Option<pb::LogId> {
+    fn excluding_membership(&self, request: &pb::VoteRequest) -> Option<pb::LogId> {
         let seen = pick(&self.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
         let caller = MdmId(request.ends.as_ref()?.from);
@@ -214,7 +227,7 @@ impl PeerService {
 
     /// Returns a reply that refuses the vote and reports the removal, if the caller was removed.
     fn refuse_removed(&self, request: &pb::VoteRequest) -> Option<pb::VoteReply> {
-        let excluded_by = self.excludes(request)?;
+        let excluded_by = self.excluding_membership(request)?;
         let seen = pick(&self.raft.metrics(), Clone::clone);
         let vote = Some(codec::vote_to_pb(&seen.vote));
         Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by) })
@@ -222,11 +235,11 @@ impl PeerService {
 
     /// During the rollback check, refuses the vote while reports are still being collected, or if both this member and
     /// the candidate lack a committed entry. Raft alone would only see that the candidate's log is as long as its own.
-    async fn refuse_forgetful(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
+    async fn refuse_during_rollback_check(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
         let last = pick(&self.raft.metrics(), |seen| seen.last_log_index);
         let theirs = request.last_log.map(|last| last.index);
         // In a leadership transfer the old leader has chosen a candidate with a complete log.
-        if request.leadership_transfer || !self.gate.returning.refuses(last, theirs) {
+        if request.leadership_transfer || !self.validator.rollback_check.must_refuse_vote(last, theirs) {
             return Ok(None);
         }
         // Build the reply from a pre-vote, which changes no state and reports this member's last log id.
@@ -234,22 +247,22 @@ impl PeerService {
         Ok(Some(pb::VoteReply { granted: false, ..vote_reply(would) }))
     }
 
-    async fn refuse(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
+    async fn vote_refusal(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
         match self.refuse_removed(request) {
             Some(refused) => Ok(Some(refused)),
             None => {
-                self.gate.refuse_returning(request.ends.as_ref())?;
-                self.refuse_forgetful(request).await
+                self.validator.refuse_removed_leader(request.ends.as_ref())?;
+                self.refuse_during_rollback_check(request).await
             }
         }
     }
 
     async fn receive(&self, parts: Request<Streaming<pb::SnapshotPart>>) -> Result<(Vote, SnapshotHandle), Status> {
-        let (gate, mut parts) = (self.gate.asked_by(&parts), parts.into_inner());
+        let (validator, mut parts) = (self.validator.for_request(&parts), parts.into_inner());
         let Some(pb::snapshot_part::Part::Head(head)) = next_part(&mut parts).await? else {
             return Err(Status::invalid_argument("a Raft snapshot must start with its header"));
         };
-        gate.check_leader(head.ends.as_ref())?;
+        validator.check_leader(head.ends.as_ref())?;
         let vote = vote(head.vote)?;
         let manifest = head.manifest.ok_or_else(|| missing("manifest"))?;
         let snapshots = self.snapshots.clone();
@@ -268,13 +281,13 @@ impl PeerService {
 #[tonic::async_trait]
 impl RaftPeer for PeerService {
     async fn append(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {
-        let (gate, request) = (self.gate.asked_by(&request), request.into_inner());
-        gate.check_leader(request.ends.as_ref())?;
+        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        validator.check_leader(request.ends.as_ref())?;
         let append = append_request(request)?;
-        self.gate.note_committed(&append);
+        self.validator.record_committed(&append);
         let response = within(SERVE_DEADLINE, self.raft.append_entries(append)).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            self.gate.led();
+            self.validator.record_leader_contact();
         }
         use pb::append_reply::Result as Reply;
         let result = match response {
@@ -295,13 +308,13 @@ impl RaftPeer for PeerService {
         requests: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let refused = Arc::new(OnceLock::new());
-        let gate = self.gate.clone();
-        let asked = self.gate.asked_by(&requests);
+        let validator = self.validator.clone();
+        let asked = self.validator.for_request(&requests);
         let taken = self.raft.stream_append(asked.admit(requests.into_inner(), refused.clone()));
         let replies = taken.map(move |taken| {
             let taken = taken.map_err(|fatal| Status::internal(fatal.to_string()))?;
             if !matches!(taken, Err(StreamAppendError::HigherVote(_))) {
-                gate.led();
+                validator.record_leader_contact();
             }
             use pb::append_stream_reply::Result as Reply;
             let result = match taken {
@@ -319,9 +332,9 @@ impl RaftPeer for PeerService {
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let (gate, request) = (self.gate.asked_by(&request), request.into_inner());
-        gate.check(request.ends.as_ref())?;
-        if let Some(refused) = self.refuse(&request).await? {
+        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        validator.check(request.ends.as_ref())?;
+        if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
         }
         let response = within(SERVE_DEADLINE, self.raft.vote(vote_request(request)?)).await?;
@@ -329,9 +342,9 @@ impl RaftPeer for PeerService {
     }
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let (gate, request) = (self.gate.asked_by(&request), request.into_inner());
-        gate.check(request.ends.as_ref())?;
-        if let Some(refused) = self.refuse(&request).await? {
+        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        validator.check(request.ends.as_ref())?;
+        if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
         }
         let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request)?)).await?;
@@ -357,8 +370,8 @@ impl RaftPeer for PeerService {
         &self,
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderReply>, Status> {
-        let (gate, request) = (self.gate.asked_by(&request), request.into_inner());
-        gate.check_leader(request.ends.as_ref())?;
+        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        validator.check_leader(request.ends.as_ref())?;
         let last_log = request.last_log.map(codec::log_id_from_pb);
         let rpc = TransferLeaderRequest::new(vote(request.from_leader)?, MdmId(request.to_node), last_log);
         let response = within(SERVE_DEADLINE, self.raft.handle_transfer_leader(rpc)).await?;

@@ -10,22 +10,22 @@ use crate::{raft::types::LogId, watch::Watched};
 
 /// The log id of the membership that removed this member, as reported by a peer. Clones share it.
 #[derive(Clone, Debug)]
-pub(in crate::raft) struct Told(Arc<watch::Sender<Option<LogId>>>);
+pub(in crate::raft) struct RemovalNotice(Arc<watch::Sender<Option<LogId>>>);
 
-impl Default for Told {
+impl Default for RemovalNotice {
     fn default() -> Self {
         Self(Arc::new(watch::Sender::new(None)))
     }
 }
 
-impl Told {
+impl RemovalNotice {
     /// Records that a peer has applied a membership without this member, at a log id beyond this member's log.
-    pub(in crate::raft) fn removed(&self, at: LogId) {
+    pub(in crate::raft) fn record(&self, at: LogId) {
         self.0.send_if_modified(|told| told.replace(at).is_none());
     }
 
     /// Clears the report: a leader replicates to this member, so it is a member.
-    pub(in crate::raft) fn belongs(&self) {
+    pub(in crate::raft) fn clear(&self) {
         self.0.send_if_modified(|told| told.take().is_some());
     }
 

@@ -34,7 +34,7 @@ use tonic::Streaming;
 
 use super::{
     client::{Client, Peer, RpcResult},
-    links::Links,
+    links::FaultInjector,
 };
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
@@ -45,9 +45,9 @@ use crate::{
 };
 
 /// Maximum requests in flight: one at the peer's disk, one in transit, one being batched, and a commit notice.
-const UNDER_WAY: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 /// Timeout checks per deadline period. A timer for each request would cost more than the request.
-const LOOKS: u32 = 4;
+const CHECKS_PER_DEADLINE: u32 = 4;
 /// How long a notice is delayed: enough for a client's next write. Followers apply the last write of a burst that much
 /// later.
 const NOTICE_WAIT: Duration = Duration::from_millis(1);
@@ -62,22 +62,22 @@ struct Sent {
 }
 
 /// The window of unanswered requests, oldest first.
-struct UnderWay {
+struct InFlight {
     sent: Mutex<VecDeque<Sent>>,
-    places: Semaphore,
+    slots: Semaphore,
     /// Cancelled when the response stream is dropped. HTTP/2 would keep the request stream running, and openraft starts
     /// a new stream only after this one has released the log reader.
     over: CancellationToken,
 }
 
-impl UnderWay {
+impl InFlight {
     fn new() -> Arc<Self> {
-        Arc::new(Self { sent: Mutex::default(), places: Semaphore::new(UNDER_WAY), over: CancellationToken::new() })
+        Arc::new(Self { sent: Mutex::default(), slots: Semaphore::new(MAX_IN_FLIGHT), over: CancellationToken::new() })
     }
 
     /// Waits until one more request may be sent.
-    async fn place(&self) {
-        if let Ok(place) = self.places.acquire().await {
+    async fn acquire_slot(&self) {
+        if let Ok(place) = self.slots.acquire().await {
             place.forget();
         }
     }
@@ -92,7 +92,7 @@ impl UnderWay {
 
     fn answered(&self) {
         if self.queue().pop_front().is_some() {
-            self.places.add_permits(1);
+            self.slots.add_permits(1);
         }
     }
 
@@ -116,14 +116,14 @@ where
     // the first request before connecting, or a dead peer would be retried thousands of times a second.
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
     let input = stream::iter([first]).chain(input);
-    let under_way = UnderWay::new();
-    let over = under_way.over.clone().drop_guard();
-    let requests = requests(peer.ends().clone(), input, under_way.clone(), peer.links().clone());
+    let in_flight = InFlight::new();
+    let over = in_flight.over.clone().drop_guard();
+    let requests = requests(peer.ends().clone(), input, in_flight.clone(), peer.links().clone());
     let call = |mut client: Client| async move { client.append_stream(requests).await };
     let replies = peer.call(RPCTypes::AppendEntries, deadline, call).await?;
-    let mut looks = tokio::time::interval(deadline / LOOKS);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let answers = Answers { peer, replies, under_way, looks, deadline, withheld: None, _over: over };
+    let mut timeout_checks = tokio::time::interval(deadline / CHECKS_PER_DEADLINE);
+    timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let answers = Responses { peer, replies, in_flight, timeout_checks, deadline, withheld: None, _over: over };
     Ok(Box::pin(stream::unfold(Some(answers), |answers| async move {
         let mut answers = answers?;
         let answer = answers.next().await?;
@@ -136,19 +136,19 @@ where
 fn requests<S>(
     ends: pb::Ends,
     input: S,
-    under_way: Arc<UnderWay>,
-    links: Links,
+    in_flight: Arc<InFlight>,
+    links: FaultInjector,
 ) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     stream::unfold((Some(ends), input.fuse()), move |(ends, mut input)| {
-        let (under_way, links) = (under_way.clone(), links.clone());
+        let (in_flight, links) = (in_flight.clone(), links.clone());
         async move {
             let next = async {
-                under_way.place().await;
+                in_flight.acquire_slot().await;
                 let rpc = input.next().await?;
-                under_way.sent(rpc.entries.is_empty());
+                in_flight.sent(rpc.entries.is_empty());
                 // Do not delay the first request, which is a heartbeat or probe, nor a notice that follows uncommitted
                 // entries, whose response is withheld until the notice is answered.
                 let may_wait = rpc.entries.is_empty() && ends.is_none() && rpc.leader_commit >= rpc.prev_log_id;
@@ -157,8 +157,8 @@ where
                 }
                 Some(rpc)
             };
-            let rpc = under_way.over.run_until_cancelled(next).await??;
-            if links.are_cut() {
+            let rpc = in_flight.over.run_until_cancelled(next).await??;
+            if links.is_partitioned() {
                 return None;
             }
             Some((request(ends, &rpc), (None, input)))
@@ -178,25 +178,25 @@ pub(super) fn request(ends: Option<pb::Ends>, rpc: &AppendEntriesRequest<TypeCon
     }
 }
 
-struct Answers<'a> {
+struct Responses<'a> {
     peer: &'a Peer,
     replies: Streaming<pb::AppendStreamReply>,
-    under_way: Arc<UnderWay>,
-    looks: Interval,
+    in_flight: Arc<InFlight>,
+    timeout_checks: Interval,
     deadline: Duration,
     /// A log id that the peer has acknowledged and that was not passed to openraft yet.
     withheld: Option<LogId>,
     _over: DropGuard,
 }
 
-impl Answers<'_> {
+impl Responses<'_> {
     /// Returns the next response that is safe to pass to openraft; see the module's invariant.
     async fn next(&mut self) -> Option<Answer> {
         loop {
             let answer = self.receive().await?;
             let earlier = self.withheld.take();
             match answer {
-                Ok(Ok(matched)) if self.under_way.next_has_notice() => {
+                Ok(Ok(matched)) if self.in_flight.next_has_notice() => {
                     self.withheld = matched;
                     // Release the previously withheld id, or a peer whose responses are always withheld would never
                     // appear to advance.
@@ -215,17 +215,17 @@ impl Answers<'_> {
                 biased;
                 reply = self.replies.message() => return match reply {
                     Ok(Some(reply)) => {
-                        self.under_way.answered();
-                        Some(if self.peer.links().are_cut() { Err(Peer::cut()) } else { self.answer(reply) })
+                        self.in_flight.answered();
+                        Some(if self.peer.links().is_partitioned() { Err(Peer::partition_error()) } else { self.answer(reply) })
                     }
                     Ok(None) => None,
                     Err(status) => Some(Err(self.peer.failed(&status))),
                 },
-                _ = self.looks.tick() => {
-                    if self.peer.links().are_cut() {
-                        return Some(Err(Peer::cut()));
+                _ = self.timeout_checks.tick() => {
+                    if self.peer.links().is_partitioned() {
+                        return Some(Err(Peer::partition_error()));
                     }
-                    if self.under_way.oldest().is_some_and(|waited| waited > self.deadline) {
+                    if self.in_flight.oldest().is_some_and(|waited| waited > self.deadline) {
                         return Some(Err(self.peer.timed_out(RPCTypes::AppendEntries, self.deadline)));
                     }
                 }
@@ -255,7 +255,7 @@ mod tests {
         network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _},
         vote::RaftLeaderId as _,
     };
-    use pflex_common::net::{ConnectionLimits, TlsContext, incoming_within};
+    use pflex_common::net::{ConnectionLimits, TlsContext, incoming_with_limits};
     use pflex_proto::ids::MdmId;
     use tokio::{net::TcpListener, sync::oneshot};
     use tonic::{Request, Response, Status};
@@ -264,17 +264,17 @@ mod tests {
     use crate::{
         pb::pflex::mdm::raft::v1::raft_peer_server::{RaftPeer, RaftPeerServer},
         raft::{
-            network::{PeerFactory, standing::Told},
+            network::{PeerFactory, standing::RemovalNotice},
             tests::kit::{entry, identity},
             types::{LeaderId, MdmNode, Vote, log_id},
         },
     };
 
     /// A mock peer that answers only the given number of requests on each stream.
-    struct Answering(usize);
+    struct MockPeer(usize);
 
     #[tonic::async_trait]
-    impl RaftPeer for Answering {
+    impl RaftPeer for MockPeer {
         type AppendStreamStream = futures::stream::BoxStream<'static, Result<pb::AppendStreamReply, Status>>;
 
         async fn append_stream(
@@ -343,13 +343,14 @@ mod tests {
     async fn peer(answers: usize) -> Peer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let raft_address = listener.local_addr().unwrap().to_string();
-        let server = tonic::transport::Server::builder().add_service(RaftPeerServer::new(Answering(answers)));
-        tokio::spawn(server.serve_with_incoming(incoming_within(
+        let server = tonic::transport::Server::builder().add_service(RaftPeerServer::new(MockPeer(answers)));
+        tokio::spawn(server.serve_with_incoming(incoming_with_limits(
             listener,
-            ConnectionLimits::of(9),
+            ConnectionLimits::new(9),
             &TlsContext::plaintext(),
         )));
-        let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default(), &TlsContext::plaintext());
+        let mut factory =
+            PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
         factory.new_client(MdmId(2), &MdmNode { raft_address, ..MdmNode::default() }).await
     }
 
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_stops_answering_is_given_up_and_the_log_let_go_of() {
+    async fn an_unresponsive_peer_times_out_and_the_log_stream_is_dropped() {
         let mut peer = peer(2).await;
         let (input, let_go) = log(3);
         let mut answers = peer.stream_append(input, option()).await.unwrap();
@@ -389,7 +390,7 @@ mod tests {
     }
 
     /// Returns the indexes passed to openraft when the peer answers the first `answered` requests.
-    async fn told(answered: usize, input: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<u64> {
+    async fn reported_indexes(answered: usize, input: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<u64> {
         let mut peer = peer(answered).await;
         let answers = peer.stream_append(stream::iter(input), RPCOption::new(Duration::from_secs(60))).await.unwrap();
         answers.map(|answer| answer.unwrap().unwrap().unwrap().index).collect().await
@@ -398,22 +399,26 @@ mod tests {
     #[tokio::test]
     async fn an_answer_is_not_credited_to_a_notice_that_was_made_after_its_request() {
         let input = || vec![appending(1), notice(1, 1), appending(2), notice(2, 2)];
-        assert_eq!(told(1, input()).await, [0; 0], "the peer may have had another leader by the first notice");
-        assert_eq!(told(2, input()).await, [1]);
-        assert_eq!(told(3, input()).await, [1, 2]);
+        assert_eq!(
+            reported_indexes(1, input()).await,
+            [0; 0],
+            "the peer may have had another leader by the first notice"
+        );
+        assert_eq!(reported_indexes(2, input()).await, [1]);
+        assert_eq!(reported_indexes(3, input()).await, [1, 2]);
     }
 
     #[tokio::test]
     async fn a_notice_is_replaced_by_the_next_request_unless_something_waits_for_it() {
         let input = [notice(1, 1), notice(1, 1), appending(2), notice(2, 1), notice(2, 2)];
         let input = stream::iter(input).chain(stream::pending());
-        let sent = requests(pb::Ends::default(), input, UnderWay::new(), Links::default());
+        let sent = requests(pb::Ends::default(), input, InFlight::new(), FaultInjector::default());
         let sent = sent.map(|request| (request.entries.len(), request.leader_commit.map(|id| id.index)));
         assert_eq!(sent.take(4).collect::<Vec<_>>().await, [(0, Some(1)), (1, None), (0, Some(1)), (0, Some(2))]);
     }
 
     #[tokio::test]
-    async fn no_more_than_a_few_are_under_way() {
+    async fn requests_in_flight_are_bounded() {
         let mut peer = peer(0).await;
         let taken = Arc::new(std::sync::atomic::AtomicUsize::new(0));
         let counted = taken.clone();
@@ -423,7 +428,7 @@ mod tests {
         });
         let mut answers = peer.stream_append(input, option()).await.unwrap();
         assert!(matches!(answers.next().await, Some(Err(RPCError::Timeout(_)))));
-        assert_eq!(taken.load(std::sync::atomic::Ordering::Relaxed), UNDER_WAY);
+        assert_eq!(taken.load(std::sync::atomic::Ordering::Relaxed), MAX_IN_FLIGHT);
     }
 
     #[tokio::test]
@@ -431,7 +436,8 @@ mod tests {
         // openraft's backoff happens inside the input stream. Without it a dead peer would be retried ten thousand
         // times a second.
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-        let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default(), &TlsContext::plaintext());
+        let mut factory =
+            PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
         let node = MdmNode { raft_address: free, ..MdmNode::default() };
         let mut peer = factory.new_client(MdmId(2), &node).await;
         let (taken, was_taken) = oneshot::channel();

@@ -5,25 +5,25 @@ use std::{io, path::Path, sync::Arc, time::Instant};
 
 use openraft::RaftSnapshotBuilder;
 
-use super::{FORMAT, INCOMING, SnapshotHandle, SnapshotStore, measure};
+use super::{FORMAT, INCOMING_PREFIX, SnapshotHandle, SnapshotStore, size_and_checksum};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{codec, durable, error::StoreError, fatal::FatalHook, state_store, types::TypeConfig},
 };
 
-type Copy = Arc<dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync>;
+type CheckpointFn = Arc<dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
 /// Builds one snapshot of the state as of the moment of its RocksDB checkpoint.
 pub struct SnapshotBuilder {
     store: Arc<SnapshotStore>,
-    copy: Copy,
+    checkpoint: CheckpointFn,
     fatal: FatalHook,
 }
 
 impl SnapshotBuilder {
-    pub(in crate::raft) fn new(store: Arc<SnapshotStore>, copy: Copy, fatal: FatalHook) -> Self {
-        Self { store, copy, fatal }
+    pub(in crate::raft) fn new(store: Arc<SnapshotStore>, checkpoint: CheckpointFn, fatal: FatalHook) -> Self {
+        Self { store, checkpoint, fatal }
     }
 }
 
@@ -31,7 +31,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let (store, copy) = (self.store.clone(), self.copy.clone());
+        let (store, copy) = (self.store.clone(), self.checkpoint.clone());
         let built = tokio::task::spawn_blocking(move || build(&store, &*copy)).await;
         let built = built.map_err(io::Error::other).and_then(|built| built.map_err(io::Error::from));
         // openraft stops after a failed snapshot anyway. Report the cause, such as a full disk, clearly.
@@ -45,7 +45,7 @@ pub(in crate::raft) fn build(
     copy: &(dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync),
 ) -> Result<SnapshotHandle, StoreError> {
     let started = Instant::now();
-    let path = store.unused(INCOMING);
+    let path = store.unique_path(INCOMING_PREFIX);
     copy(&path)?;
     // Read the applied position from the checkpoint itself, because apply has continued meanwhile.
     let mark = state_store::read_checkpoint(&path, store.cluster)?;
@@ -72,7 +72,7 @@ fn list_files(path: &Path) -> Result<Vec<pb::SnapshotFile>, StoreError> {
         if name.starts_with("LOG") || name == "LOCK" {
             continue;
         }
-        let (size, crc32c) = measure(&path.join(&name)).map_err(StoreError::io("read", path.join(&name)))?;
+        let (size, crc32c) = size_and_checksum(&path.join(&name)).map_err(StoreError::io("read", path.join(&name)))?;
         files.push(pb::SnapshotFile { name, size, crc32c });
     }
     Ok(files)

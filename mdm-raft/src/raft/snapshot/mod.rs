@@ -37,8 +37,8 @@ use crate::pb::pflex::mdm::raft::v1 as pb;
 
 const DIRECTORY: &str = "snapshots";
 const MANIFEST: &str = "SNAPSHOT";
-const KEPT: &str = "snap-";
-const INCOMING: &str = "incoming-";
+const COMPLETE_PREFIX: &str = "snap-";
+const INCOMING_PREFIX: &str = "incoming-";
 const FORMAT: u32 = 1;
 const READ_BYTES: usize = 1 << 20;
 
@@ -54,7 +54,7 @@ pub struct SnapshotStore {
 pub struct SnapshotHandle(Arc<Directory>);
 
 struct Directory {
-    // Changes once, when `keep` renames the directory.
+    // Changes once, when `persist` renames the directory.
     path: Mutex<PathBuf>,
     manifest: pb::SnapshotManifest,
     meta: SnapshotMeta,
@@ -75,15 +75,15 @@ impl SnapshotStore {
         let mut current: Option<SnapshotHandle> = None;
         for name in durable::names(&root, "").map_err(StoreError::io("list", root.clone()))? {
             let path = root.join(&name);
-            let found = if name.starts_with(KEPT) { SnapshotHandle::open(&path, cluster)? } else { None };
+            let found = if name.starts_with(COMPLETE_PREFIX) { SnapshotHandle::open(&path, cluster)? } else { None };
             match found {
                 // The older of two snapshots is deleted when its handle is dropped here.
                 Some(found) if current.as_ref().is_none_or(|current| current.last_log() < found.last_log()) => {
                     if let Some(older) = current.replace(found) {
-                        older.forget();
+                        older.mark_for_deletion();
                     }
                 }
-                Some(older) => older.forget(),
+                Some(older) => older.mark_for_deletion(),
                 None => durable::remove_dir(&path).map_err(StoreError::io("remove", path))?,
             }
         }
@@ -103,9 +103,9 @@ impl SnapshotStore {
             Some(current) if current.last_log() > handle.last_log() => return Ok(()),
             Some(_) | None => {}
         }
-        handle.keep(&self.root)?;
+        handle.persist(&self.root)?;
         if let Some(older) = current.replace(handle.clone()) {
-            older.forget();
+            older.mark_for_deletion();
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl SnapshotStore {
     }
 
     /// Returns a new unique path with `prefix`.
-    fn unused(&self, prefix: &str) -> PathBuf {
+    fn unique_path(&self, prefix: &str) -> PathBuf {
         self.root.join(format!("{prefix}{}", uuid::Uuid::new_v4().simple()))
     }
 }
@@ -181,11 +181,11 @@ impl SnapshotHandle {
     }
 
     /// Renames the directory to its permanent name, so that it survives the handle and a restart.
-    fn keep(&self, root: &Path) -> Result<(), StoreError> {
+    fn persist(&self, root: &Path) -> Result<(), StoreError> {
         let mut path = self.0.path.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.0.kept.load(Ordering::Relaxed) {
             let index = self.last_log().map_or(0, |id| id.index);
-            let kept = root.join(format!("{KEPT}{index:020}-{}", uuid::Uuid::new_v4().simple()));
+            let kept = root.join(format!("{COMPLETE_PREFIX}{index:020}-{}", uuid::Uuid::new_v4().simple()));
             durable::rename_dir(&path, &kept).map_err(StoreError::io("rename", path.clone()))?;
             *path = kept;
             self.0.kept.store(true, Ordering::Relaxed);
@@ -194,7 +194,7 @@ impl SnapshotHandle {
     }
 
     /// Marks the directory for deletion when its last handle is dropped.
-    fn forget(&self) {
+    fn mark_for_deletion(&self) {
         self.0.kept.store(false, Ordering::Relaxed);
     }
 }
@@ -244,7 +244,7 @@ fn check_manifest(manifest: &pb::SnapshotManifest, cluster: ClusterId) -> Result
 }
 
 /// Size and CRC32C of a file.
-fn measure(path: &Path) -> io::Result<(u64, u32)> {
+fn size_and_checksum(path: &Path) -> io::Result<(u64, u32)> {
     let mut file = File::open(path)?;
     let mut buffer = vec![0; READ_BYTES];
     let (mut size, mut crc) = (0, 0);

@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
 };
 
-use super::{INCOMING, SnapshotHandle, SnapshotStore, check_manifest};
+use super::{INCOMING_PREFIX, SnapshotHandle, SnapshotStore, check_manifest};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{durable, error::StoreError},
@@ -34,7 +34,7 @@ pub(in crate::raft) enum ReceiveError {
 pub(in crate::raft) struct Incoming {
     path: PathBuf,
     manifest: pb::SnapshotManifest,
-    at: usize,
+    file_index: usize,
     open: Option<Partial>,
     finished: bool,
 }
@@ -48,22 +48,22 @@ struct Partial {
 impl Incoming {
     pub(in crate::raft) fn begin(store: &SnapshotStore, manifest: pb::SnapshotManifest) -> Result<Self, ReceiveError> {
         check_manifest(&manifest, store.cluster).map_err(ReceiveError::Manifest)?;
-        let path = store.unused(INCOMING);
+        let path = store.unique_path(INCOMING_PREFIX);
         durable::make_dir(&path)?;
-        let mut incoming = Self { path, manifest, at: 0, open: None, finished: false };
-        incoming.take_empty_files()?;
+        let mut incoming = Self { path, manifest, file_index: 0, open: None, finished: false };
+        incoming.create_empty_files()?;
         Ok(incoming)
     }
 
     /// Writes the next part. Blocks on the disk.
     pub(in crate::raft) fn write(&mut self, part: &pb::FileBytes) -> Result<(), ReceiveError> {
         let out_of_order = ReceiveError::Order { file: part.file, offset: part.offset };
-        let Some(expected) = self.manifest.files.get(self.at) else { return Err(out_of_order) };
+        let Some(expected) = self.manifest.files.get(self.file_index) else { return Err(out_of_order) };
         let mut partial = match self.open.take() {
             Some(partial) => partial,
             None => Partial { file: File::create_new(self.path.join(&expected.name))?, size: 0, crc: 0 },
         };
-        if part.file as usize != self.at || part.offset != partial.size {
+        if part.file as usize != self.file_index || part.offset != partial.size {
             return Err(out_of_order);
         }
         partial.size += part.data.len() as u64;
@@ -79,22 +79,22 @@ impl Incoming {
         if partial.crc != expected.crc32c {
             return Err(ReceiveError::File(expected.name.clone()));
         }
-        self.at += 1;
-        self.take_empty_files()
+        self.file_index += 1;
+        self.create_empty_files()
     }
 
     /// Creates the empty files that come next in the manifest, for which no part is sent.
-    fn take_empty_files(&mut self) -> Result<(), ReceiveError> {
-        while let Some(file) = self.manifest.files.get(self.at).filter(|file| file.size == 0) {
+    fn create_empty_files(&mut self) -> Result<(), ReceiveError> {
+        while let Some(file) = self.manifest.files.get(self.file_index).filter(|file| file.size == 0) {
             File::create_new(self.path.join(&file.name))?;
-            self.at += 1;
+            self.file_index += 1;
         }
         Ok(())
     }
 
     /// Checks that all files have arrived, syncs them, and writes the manifest.
     pub(in crate::raft) fn finish(mut self) -> Result<SnapshotHandle, ReceiveError> {
-        let missing = self.manifest.files.len() - self.at;
+        let missing = self.manifest.files.len() - self.file_index;
         if missing > 0 {
             return Err(ReceiveError::Short(missing));
         }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_whole_is_kept_once_installed() {
+    fn a_complete_snapshot_is_kept_once_installed() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path());
         let mut incoming =
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_received_and_not_installed_is_forgotten() {
+    fn a_snapshot_that_is_not_installed_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path());
         let incoming = Incoming::begin(&store, manifest(&[])).unwrap();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_disorder_and_ends_are_refused_and_leave_nothing() {
+    fn corrupt_reordered_or_truncated_parts_are_refused_and_leave_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path());
         let begin = || Incoming::begin(&store, manifest(&[("a", b"abcd"), ("b", b"ef")])).unwrap();

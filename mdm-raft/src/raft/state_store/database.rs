@@ -18,7 +18,7 @@ use rocksdb::{
     WriteOptions, checkpoint::Checkpoint,
 };
 
-use super::pending::Pending;
+use super::pending::WriteBuffer;
 use crate::{
     backup::{self, BackupWriter, Head},
     pb::pflex::mdm::raft::v1 as pb,
@@ -33,14 +33,14 @@ use crate::{
 
 const APPLIED: &[u8] = b"applied";
 /// The newest known format. It allows rows of volume trees and snapshot barriers, which older builds would treat as
-/// corruption. A state without such rows is written as [`PLAIN`], so that older builds can still read it.
+/// corruption. A state without such rows is written as [`FORMAT_WITHOUT_LAYERS`], so that older builds can still read it.
 const FORMAT: u32 = 2;
 /// The format of a state without those rows.
-const PLAIN: u32 = 1;
+const FORMAT_WITHOUT_LAYERS: u32 = 1;
 
 /// The applied position of a state, with its membership.
 #[derive(Clone, Debug, Default)]
-pub(in crate::raft) struct Mark {
+pub(in crate::raft) struct AppliedPosition {
     pub(in crate::raft) last_applied: Option<LogId>,
     /// The index of the last command; below `last_applied` when blank or membership entries followed.
     pub(in crate::raft) revision: Revision,
@@ -57,7 +57,7 @@ pub(in crate::raft) struct StateDatabase {
     cluster: ClusterId,
     replaced: AtomicBool,
     /// Buffered changes, written before a backup, checkpoint, sync or close.
-    pending: Mutex<Pending>,
+    pending: Mutex<WriteBuffer>,
 }
 
 impl StateDatabase {
@@ -66,21 +66,21 @@ impl StateDatabase {
         let db =
             DB::open_cf_descriptors(&options(true), path, columns()).map_err(StoreError::database("open", path))?;
         let mut batch = WriteBatch::default();
-        batch.put(APPLIED, codec::seal(APPLIED, &mark_to_pb(&Mark::default(), cluster)));
+        batch.put(APPLIED, codec::seal(APPLIED, &position_to_pb(&AppliedPosition::default(), cluster)));
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         db.write_opt(batch, &synced).map_err(StoreError::database("write", path))?;
         Ok(Self::new(db, path, cluster))
     }
 
-    pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, Mark, State), StoreError> {
+    pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, AppliedPosition, State), StoreError> {
         // Truncating a torn WAL is safe: any prefix of the batches is a valid state. The caller holds the lock of
         // `raft.db`, so no other process has this database open.
-        wal::cut(path)?;
+        wal::truncate_torn(path)?;
         check_tables(path)?;
         let db =
             DB::open_cf_descriptors(&options(false), path, columns()).map_err(StoreError::database("open", path))?;
-        let mark = read_mark(&db, path, cluster)?;
+        let mark = read_position(&db, path, cluster)?;
         let state = load(&db, path)?;
         Ok((Self::new(db, path, cluster), mark, state))
     }
@@ -99,7 +99,7 @@ impl StateDatabase {
 
     /// Buffers changed rows and the new applied position. They are written with later changes, in one atomic, unsynced
     /// batch.
-    pub(super) fn write(&self, rows: Vec<RowChange>, mark: &Mark) -> Result<(), StoreError> {
+    pub(super) fn write(&self, rows: Vec<RowChange>, mark: &AppliedPosition) -> Result<(), StoreError> {
         let is_due = {
             let mut pending = self.pending();
             pending.add(rows, mark);
@@ -112,7 +112,7 @@ impl StateDatabase {
     /// failure so that none is skipped.
     fn write_pending(&self) -> Result<(), StoreError> {
         let mut pending = self.pending();
-        let Some(mark) = &pending.mark else { return Ok(()) };
+        let Some(mark) = &pending.position else { return Ok(()) };
         let mut batch = WriteBatch::default();
         for ((table, key), value) in &pending.rows {
             match value {
@@ -120,18 +120,18 @@ impl StateDatabase {
                 None => batch.delete_cf(self.column(*table), key),
             }
         }
-        batch.put(APPLIED, codec::seal(APPLIED, &mark_to_pb(mark, self.cluster)));
+        batch.put(APPLIED, codec::seal(APPLIED, &position_to_pb(mark, self.cluster)));
         self.db().write(batch).map_err(StoreError::database("write", self.path.clone()))?;
-        *pending = Pending::default();
+        *pending = WriteBuffer::default();
         Ok(())
     }
 
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+    fn pending(&self) -> MutexGuard<'_, WriteBuffer> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Durably writes a whole state into an empty database.
-    pub(super) fn fill(&self, state: &State, mark: &Mark) -> Result<(), StoreError> {
+    pub(super) fn write_state(&self, state: &State, mark: &AppliedPosition) -> Result<(), StoreError> {
         let rows = state.dump().into_iter().map(|(table, key, value)| RowChange {
             table,
             key: key.into_vec(),
@@ -142,7 +142,7 @@ impl StateDatabase {
     }
 
     /// Durably writes the applied position and the membership.
-    pub(super) fn save(&self, mark: &Mark) -> Result<(), StoreError> {
+    pub(super) fn save(&self, mark: &AppliedPosition) -> Result<(), StoreError> {
         self.write(Vec::new(), mark)?;
         self.sync()
     }
@@ -164,7 +164,7 @@ impl StateDatabase {
         let read = |error| StoreError::database("read", self.path.clone())(error);
         let sent = |error| StoreError::io("send a backup of", self.path.clone())(error);
         let mark = snapshot.get(APPLIED).map_err(read)?;
-        let mark = decode_mark(mark, &self.path, self.cluster)?;
+        let mark = decode_position(mark, &self.path, self.cluster)?;
         let last = mark.last_applied.unwrap_or_else(|| log_id(0, 0));
         let head = Head {
             cluster: self.cluster.as_bytes().to_vec(),
@@ -177,7 +177,7 @@ impl StateDatabase {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
         let mut writer = BackupWriter::new(to, &head, mark.layered).map_err(sent)?;
-        for table in Table::ALL.iter().copied().filter(|table| backup::is_kept(*table)) {
+        for table in Table::ALL.iter().copied().filter(|table| backup::is_backed_up(*table)) {
             for row in snapshot.iterator_cf(self.column(table), IteratorMode::Start) {
                 let (key, value) = row.map_err(read)?;
                 writer.row(table, &key, &value).map_err(sent)?;
@@ -221,11 +221,11 @@ impl Drop for StateDatabase {
 }
 
 /// Opens a checkpoint read-only and returns its applied position.
-pub(in crate::raft) fn read_checkpoint(path: &Path, cluster: ClusterId) -> Result<Mark, StoreError> {
+pub(in crate::raft) fn read_checkpoint(path: &Path, cluster: ClusterId) -> Result<AppliedPosition, StoreError> {
     check_tables(path)?;
     let db = DB::open_cf_descriptors_read_only(&options(false), path, columns(), false)
         .map_err(StoreError::database("open", path))?;
-    read_mark(&db, path, cluster)
+    read_position(&db, path, cluster)
 }
 
 fn options(create: bool) -> Options {
@@ -289,11 +289,11 @@ fn load(db: &DB, path: &Path) -> Result<State, StoreError> {
     state.map_err(|error| StoreError::Damaged { path: path.into(), what: error.to_string() })
 }
 
-fn read_mark(db: &DB, path: &Path, cluster: ClusterId) -> Result<Mark, StoreError> {
-    decode_mark(db.get(APPLIED).map_err(StoreError::database("read", path))?, path, cluster)
+fn read_position(db: &DB, path: &Path, cluster: ClusterId) -> Result<AppliedPosition, StoreError> {
+    decode_position(db.get(APPLIED).map_err(StoreError::database("read", path))?, path, cluster)
 }
 
-fn decode_mark(record: Option<Vec<u8>>, path: &Path, cluster: ClusterId) -> Result<Mark, StoreError> {
+fn decode_position(record: Option<Vec<u8>>, path: &Path, cluster: ClusterId) -> Result<AppliedPosition, StoreError> {
     let damaged = |what: String| StoreError::Damaged { path: path.into(), what };
     let record = record.ok_or_else(|| damaged("the record of its last applied entry is missing".into()))?;
     let applied: pb::Applied = codec::unseal(APPLIED, &record).map_err(|error| damaged(error.to_string()))?;
@@ -304,12 +304,12 @@ fn decode_mark(record: Option<Vec<u8>>, path: &Path, cluster: ClusterId) -> Resu
     if found != cluster {
         return Err(StoreError::OtherCluster { dir: path.into(), expected: cluster, found });
     }
-    mark_from_pb(applied).map_err(|error| damaged(error.to_string()))
+    position_from_pb(applied).map_err(|error| damaged(error.to_string()))
 }
 
-fn mark_to_pb(mark: &Mark, cluster: ClusterId) -> pb::Applied {
+fn position_to_pb(mark: &AppliedPosition, cluster: ClusterId) -> pb::Applied {
     pb::Applied {
-        format: if mark.layered { FORMAT } else { PLAIN },
+        format: if mark.layered { FORMAT } else { FORMAT_WITHOUT_LAYERS },
         cluster: cluster.as_bytes().to_vec(),
         last_applied: mark.last_applied.as_ref().map(codec::log_id_to_pb),
         revision: mark.revision.get(),
@@ -318,9 +318,9 @@ fn mark_to_pb(mark: &Mark, cluster: ClusterId) -> pb::Applied {
     }
 }
 
-fn mark_from_pb(applied: pb::Applied) -> Result<Mark, RecordError> {
-    Ok(Mark {
-        layered: applied.format > PLAIN,
+fn position_from_pb(applied: pb::Applied) -> Result<AppliedPosition, RecordError> {
+    Ok(AppliedPosition {
+        layered: applied.format > FORMAT_WITHOUT_LAYERS,
         last_applied: applied.last_applied.map(codec::log_id_from_pb),
         revision: Revision(applied.revision),
         log_time: LogTime(applied.log_time_ms),
@@ -334,17 +334,19 @@ mod tests {
     use crate::raft::tests::kit::identity;
 
     #[test]
-    fn last_values_are_written_with_their_mark_when_due_copied_or_closed() {
+    fn buffered_rows_are_written_with_their_position_when_due_checkpointed_or_closed() {
         let (dir, cluster) = (tempfile::tempdir().unwrap(), identity(1).cluster);
         let (path, copy) = (dir.path().join("state"), dir.path().join("copy"));
         let database = StateDatabase::create(&path, cluster).unwrap();
         let write = |revision, bytes: Option<usize>| {
             let row = RowChange { table: Table::Events, key: vec![1], value: bytes.map(|bytes| vec![0; bytes]) };
-            database.write(vec![row], &Mark { revision: Revision(revision), ..Mark::default() }).unwrap();
+            database
+                .write(vec![row], &AppliedPosition { revision: Revision(revision), ..AppliedPosition::default() })
+                .unwrap();
         };
         let stored = || {
             let row = database.db().get_cf(database.column(Table::Events), [1]).unwrap();
-            (read_mark(database.db(), &path, cluster).unwrap().revision.get(), row.map(|row| row.len()))
+            (read_position(database.db(), &path, cluster).unwrap().revision.get(), row.map(|row| row.len()))
         };
         write(1, Some(1));
         assert_eq!(stored(), (0, None));

@@ -16,7 +16,7 @@ use openraft::{
 };
 use pflex_proto::ids::Revision;
 
-use super::{Committed, Mark, StateDatabase, StateStore, directory};
+use super::{AppliedPosition, Committed, StateDatabase, StateStore, directory};
 use crate::{
     raft::{
         DiskSpace, durable,
@@ -40,7 +40,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.mark.last_applied, self.mark.membership.clone()))
+        Ok((self.position.last_applied, self.position.membership.clone()))
     }
 
     async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
@@ -52,7 +52,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         while let Some(batch) = batches.next().await {
             let batch: Vec<EntryResponder<TypeConfig>> = batch.into_iter().collect::<Result<_, _>>()?;
             if batch.len() > LONG_BATCH {
-                giving_the_thread_away(|| self.apply_batch(batch))?;
+                run_blocking(|| self.apply_batch(batch))?;
             } else {
                 self.apply_batch(batch)?;
             }
@@ -78,7 +78,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, handle: SnapshotHandle) -> Result<(), io::Error> {
         let started = Instant::now();
-        giving_the_thread_away(|| self.install(meta, &handle)).inspect_err(|error| {
+        run_blocking(|| self.install(meta, &handle)).inspect_err(|error| {
             // The old state is intact, but openraft has already dropped log entries for the new one. Only a restart
             // recovers.
             self.fatal.fail("cannot install a Raft snapshot", error);
@@ -103,7 +103,7 @@ struct Effects {
 impl StateStore {
     fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let began = Instant::now();
-        let mark = &mut self.mark;
+        let mark = &mut self.position;
         let shared = &self.shared;
         let effects = || {
             shared.apply(|state, revision| {
@@ -122,26 +122,26 @@ impl StateStore {
             self.fatal.call(&format!("cannot apply the log: {}", panic_text(&**panic)));
         });
         let effects = effects.map_err(|panic| io::Error::other(panic_text(&*panic)))?;
-        if self.mark.membership.membership().get_joint_config().len() > 1 {
+        if self.position.membership.membership().get_joint_config().len() > 1 {
             // No reply was sent yet, so the final membership cannot have been proposed.
-            self.links.between_two_sets_of_voters();
+            self.links.on_joint_membership();
         }
-        let mark = &self.mark;
+        let mark = &self.position;
         let led = effects.replies.iter().any(|(responder, _)| responder.is_some());
         let mut clock = shared.clock();
         if led {
-            clock.lead(mark.log_time, Instant::now())
+            clock.advance_as_leader(mark.log_time, Instant::now())
         } else {
-            clock.follow(mark.log_time, Instant::now())
+            clock.set_as_follower(mark.log_time, Instant::now())
         }
         drop(clock);
 
-        self.database.write(effects.rows, &self.mark).inspect_err(|error| {
+        self.database.write(effects.rows, &self.position).inspect_err(|error| {
             self.fatal.fail("cannot write the applied state", error);
         })?;
         effects.committed.into_iter().for_each(|committed| self.shared.publish(committed));
-        if let Some(last) = &self.mark.last_applied {
-            self.steps.applied(last.index, began);
+        if let Some(last) = &self.position.last_applied {
+            self.timings.applied(last.index, began);
         }
         // Reply last, so that a caller who got a reply finds the change both in memory and in a backup.
         for (responder, reply) in effects.replies {
@@ -154,7 +154,8 @@ impl StateStore {
 
     pub(super) fn install(&mut self, meta: &SnapshotMeta, handle: &SnapshotHandle) -> Result<(), StoreError> {
         // Persist the snapshot first: after a crash from here on, startup finds and installs it.
-        let step = |number| self.links.installed(number).map_err(StoreError::io("install into", self.dir.clone()));
+        let step =
+            |number| self.links.on_install_step(number).map_err(StoreError::io("install into", self.dir.clone()));
         self.snapshots.adopt(handle)?;
         step(1)?;
         let name = directory::next(&self.database.name());
@@ -174,13 +175,13 @@ impl StateStore {
         let old = std::mem::replace(&mut self.database, database.clone());
         old.mark_replaced();
         self.shared.replace(state, &mark, database);
-        self.mark = mark;
+        self.position = mark;
         Ok(())
     }
 }
 
 /// Runs long blocking work with `block_in_place`, so that the Raft thread's other tasks continue on another thread.
-fn giving_the_thread_away<T>(work: impl FnOnce() -> T) -> T {
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -189,7 +190,13 @@ fn giving_the_thread_away<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-fn apply_entry(state: &mut State, mark: &mut Mark, entry: Entry, responder: Responder, effects: &mut Effects) {
+fn apply_entry(
+    state: &mut State,
+    mark: &mut AppliedPosition,
+    entry: Entry,
+    responder: Responder,
+    effects: &mut Effects,
+) {
     mark.last_applied = Some(entry.log_id);
     let reply = match entry.payload {
         EntryPayload::Blank => None,

@@ -22,12 +22,12 @@ use std::{
     sync::Arc,
 };
 
-pub(super) use database::{Mark, StateDatabase, read_checkpoint};
+pub(super) use database::{AppliedPosition, StateDatabase, read_checkpoint};
 pub use shared::{Committed, SharedState};
 
 use super::{
-    error::StoreError, fatal::FatalHook, identity::StoreIdentity, network::links::Links, snapshot::SnapshotStore,
-    steps::Steps,
+    error::StoreError, fatal::FatalHook, identity::StoreIdentity, network::links::FaultInjector,
+    snapshot::SnapshotStore, steps::StageTimings,
 };
 use crate::state::State;
 
@@ -36,12 +36,12 @@ pub struct StateStore {
     dir: PathBuf,
     identity: StoreIdentity,
     database: Arc<StateDatabase>,
-    mark: Mark,
+    position: AppliedPosition,
     shared: SharedState,
     snapshots: Arc<SnapshotStore>,
     fatal: FatalHook,
-    links: Links,
-    steps: Steps,
+    links: FaultInjector,
+    timings: StageTimings,
 }
 
 impl StateStore {
@@ -62,11 +62,11 @@ impl StateStore {
         dir: &Path,
         identity: StoreIdentity,
         state: &State,
-        mark: &Mark,
+        mark: &AppliedPosition,
     ) -> Result<StateDatabase, StoreError> {
         Self::create(dir, identity)?;
         let database = StateDatabase::open(&dir.join(directory::FIRST), identity.cluster)?.0;
-        database.fill(state, mark)?;
+        database.write_state(state, mark)?;
         Ok(database)
     }
 
@@ -78,33 +78,33 @@ impl StateStore {
         let name = directory::current(dir)?;
         directory::remove_others(dir, &name)?;
         let snapshots = Arc::new(SnapshotStore::open(dir, identity.cluster)?);
-        let (database, mark, state) = StateDatabase::open(&dir.join(name), identity.cluster)?;
+        let (database, position, state) = StateDatabase::open(&dir.join(name), identity.cluster)?;
         let database = Arc::new(database);
-        let shared = SharedState::new(state, &mark, database.clone());
+        let shared = SharedState::new(state, &position, database.clone());
         let dir = dir.to_path_buf();
         Ok(Self {
             dir,
             identity,
             database,
-            mark,
+            position,
             shared,
             snapshots,
             fatal,
-            links: Links::default(),
-            steps: Steps::default(),
+            links: FaultInjector::default(),
+            timings: StageTimings::default(),
         })
     }
 
     /// Sets the fault injection hooks.
     #[must_use]
-    pub fn with_links(self, links: Links) -> Self {
+    pub fn with_links(self, links: FaultInjector) -> Self {
         Self { links, ..self }
     }
 
-    /// Makes the store record its apply times in `steps`.
+    /// Makes the store record its apply times in `timings`.
     #[must_use]
-    pub(in crate::raft) fn with_steps(self, steps: Steps) -> Self {
-        Self { steps, ..self }
+    pub(in crate::raft) fn with_timings(self, timings: StageTimings) -> Self {
+        Self { timings, ..self }
     }
 
     /// Returns a read handle on the applied state.

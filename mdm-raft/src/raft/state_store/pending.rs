@@ -7,29 +7,29 @@
 
 use std::collections::BTreeMap;
 
-use super::Mark;
+use super::AppliedPosition;
 use crate::state::{RowChange, Table};
 
 /// Bytes of changes after which they are written: about a thousand small commands, which take the Raft thread a few milliseconds.
 const WRITE_AFTER_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct WriteBuffer {
     /// The last value of each changed row; `None` deletes it.
     pub(super) rows: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
     /// The applied position that includes these rows; `None` if there is nothing to write.
-    pub(super) mark: Option<Mark>,
+    pub(super) position: Option<AppliedPosition>,
     /// Bytes of all buffered changes. Overwritten ones count too, so that this also bounds the replay after a restart.
     bytes: usize,
 }
 
-impl Pending {
-    pub(super) fn add(&mut self, rows: Vec<RowChange>, mark: &Mark) {
+impl WriteBuffer {
+    pub(super) fn add(&mut self, rows: Vec<RowChange>, mark: &AppliedPosition) {
         for RowChange { table, key, value } in rows {
             self.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
             self.rows.insert((table, key), value);
         }
-        self.mark = Some(mark.clone());
+        self.position = Some(mark.clone());
     }
 
     pub(super) const fn is_due(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::raft::{
 impl StateStore {
     /// The membership as applied.
     pub(in crate::raft) fn membership(&self) -> &Membership {
-        self.mark.membership.membership()
+        self.position.membership.membership()
     }
 
     /// Durably replaces the membership with the result of `change`, in both the state and the snapshot.
@@ -22,13 +22,13 @@ impl StateStore {
     ) -> Result<(), StoreError> {
         // A crash may have left the state older than the snapshot. Install it now, or the next start would, with the
         // old addresses.
-        if let Some(newer) = self.snapshots.current().filter(|kept| kept.last_log() > self.mark.last_applied) {
+        if let Some(newer) = self.snapshots.current().filter(|kept| kept.last_log() > self.position.last_applied) {
             self.install(&newer.meta(), &newer)?;
         }
-        let stored = &self.mark.membership;
+        let stored = &self.position.membership;
         if let Some(changed) = change(stored.membership()) {
-            self.mark.membership = StoredMembership::new(*stored.log_id(), changed);
-            self.database.save(&self.mark)?;
+            self.position.membership = StoredMembership::new(*stored.log_id(), changed);
+            self.database.save(&self.position)?;
         }
         // A lagging member gets its membership from the snapshot, so replace an outdated snapshot too.
         let outdated =

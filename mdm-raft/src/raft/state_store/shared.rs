@@ -11,18 +11,18 @@ use std::{
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
 use tokio::sync::broadcast;
 
-use super::{Mark, StateDatabase};
+use super::{AppliedPosition, StateDatabase};
 use crate::{
     raft::{
         clock::{LogClock, TooFarAhead},
-        group::PROPOSALS,
+        group::MAX_PROPOSALS,
     },
     state::{MapEvent, State},
 };
 
 /// How many event batches a subscriber may lag before it must relist. Each command makes one batch, and one replication
 /// round may have this many commands.
-const EVENT_BATCHES: usize = PROPOSALS;
+const EVENT_BATCHES: usize = MAX_PROPOSALS;
 
 /// A notification of applied changes, sent to subscribers in log order.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ struct Versioned {
 }
 
 impl SharedState {
-    pub(super) fn new(state: State, mark: &Mark, database: Arc<StateDatabase>) -> Self {
+    pub(super) fn new(state: State, mark: &AppliedPosition, database: Arc<StateDatabase>) -> Self {
         Self(Arc::new(Shared {
             generation: AtomicU64::new(generation_of(&state)),
             map_revision: AtomicU64::new(mark.revision.get()),
@@ -123,13 +123,13 @@ impl SharedState {
         self.0.database.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn replace(&self, state: State, mark: &Mark, database: Arc<StateDatabase>) {
+    pub(super) fn replace(&self, state: State, mark: &AppliedPosition, database: Arc<StateDatabase>) {
         let mut versioned = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
         self.0.generation.store(generation_of(&state), Ordering::Release);
         *versioned = Versioned { state, revision: mark.revision };
         drop(versioned);
         *self.0.database.lock().unwrap_or_else(PoisonError::into_inner) = database;
-        self.clock().follow(mark.log_time, Instant::now());
+        self.clock().set_as_follower(mark.log_time, Instant::now());
         self.publish(Committed::Replaced { revision: mark.revision });
     }
 

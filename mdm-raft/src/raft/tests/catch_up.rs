@@ -38,12 +38,12 @@ async fn propose_many(cluster: &Cluster, count: u64) {
 
 /// Runs `away` commands while one member is down, with a snapshot every `snapshot_after`, and checks that the member
 /// catches up.
-async fn away_for(away: u64, snapshot_after: u64) {
+async fn catch_up_after(away: u64, snapshot_after: u64) {
     let mut cluster = Cluster::with_lasting_leader(snapshot_after).await;
     let leader = cluster.leader().await;
     let lagging = (leader + 1) % 3;
     cluster.propose(domain("before")).await;
-    cluster.everybody_has("before").await;
+    cluster.wait_for_domain("before").await;
     cluster.0[lagging].kill().await;
 
     let group = cluster.0[leader].group().clone();
@@ -72,7 +72,7 @@ async fn away_for(away: u64, snapshot_after: u64) {
     }
     println!("caught up in {} ms, {served} commands served meanwhile", began.elapsed().as_millis());
     cluster.propose(domain("after")).await;
-    cluster.everybody_has("after").await;
+    cluster.wait_for_domain("after").await;
     assert_eq!(states_differing(&cluster).await, 0);
     let left = disk_bytes(&dir.join("raft.db"));
     println!("{kept} entries kept; raft.db {left} bytes, the whole store {}", disk_bytes(&dir));
@@ -80,24 +80,24 @@ async fn away_for(away: u64, snapshot_after: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_away_catches_up_while_the_leader_serves() {
-    away_for(3_000, 500).await;
+async fn a_lagging_member_catches_up_while_the_leader_serves() {
+    catch_up_after(3_000, 500).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute: the size of the promise, for a person to run"]
-async fn who_was_away_for_100_000_commands_catches_up() {
-    away_for(100_000, 10_000).await;
+async fn a_member_100_000_commands_behind_catches_up() {
+    catch_up_after(100_000, 10_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_install_cut_short_at_any_step_is_done_again() {
+async fn an_install_interrupted_at_any_step_is_repeated() {
     for step in 1..=INSTALL_STEPS {
         let mut cluster = Cluster::with_lasting_leader(40).await;
         let leader = cluster.leader().await;
         let lagging = (leader + 1) % 3;
         cluster.propose(domain("before")).await;
-        cluster.everybody_has("before").await;
+        cluster.wait_for_domain("before").await;
         cluster.0[lagging].kill().await;
         propose_many(&cluster, 200).await;
         let group = cluster.0[leader].group().clone();
@@ -126,7 +126,7 @@ async fn an_install_cut_short_at_any_step_is_done_again() {
         member.links.fail_install_at(0);
         member.start().await;
         cluster.propose(domain("after")).await;
-        cluster.everybody_has("after").await;
+        cluster.wait_for_domain("after").await;
         assert_eq!(states_differing(&cluster).await, 0, "step {step}");
         let names = || fs::read_dir(cluster.0[lagging].dir.path()).unwrap().filter_map(Result::ok);
         let states = || names().filter(|file| file.file_name().to_string_lossy().starts_with("state-")).count();
@@ -137,7 +137,7 @@ async fn an_install_cut_short_at_any_step_is_done_again() {
 
 /// Uses large commands that the state machine refuses, so that only the log grows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_space_of_a_cut_log_comes_back() {
+async fn the_space_of_a_purged_log_is_reclaimed() {
     const BYTES: usize = 64 << 10;
     const COMMANDS: usize = 2_000;
     let mut cluster = Cluster::start(1, 100).await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::kit::{Cluster, domain, has, states_differing, until};
+use super::kit::{Cluster, domain, has_domain, states_differing, until};
 use crate::raft::{Committed, ProposeError, ReadError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -13,17 +13,17 @@ async fn the_group_outlives_its_leader_and_takes_it_back() {
     let times: Vec<_> = cluster.running().map(|group| group.log_time()).collect();
 
     let died = Instant::now();
-    cluster.0[leader].links.cut();
+    cluster.0[leader].links.partition();
     cluster.propose(domain("after")).await;
     println!("writes again {} ms after the leader died", died.elapsed().as_millis());
     let stopping = Instant::now();
     cluster.0[leader].kill().await;
     println!("stopped in {} ms", stopping.elapsed().as_millis());
-    cluster.0[leader].links.mend();
+    cluster.0[leader].links.heal();
 
     cluster.0[leader].start().await;
-    cluster.everybody_has("after").await;
-    cluster.everybody_has("d9").await;
+    cluster.wait_for_domain("after").await;
+    cluster.wait_for_domain("d9").await;
     let (successor, (revision, seen)) = cluster.read(|state| state.domain_by_name("d3").is_some()).await;
     assert!(seen && revision.get() > 0);
     // Log time went on across the leaders.
@@ -32,11 +32,11 @@ async fn the_group_outlives_its_leader_and_takes_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_missed_what_was_cut_gets_a_snapshot() {
+async fn a_member_behind_the_purged_log_gets_a_snapshot() {
     let mut cluster = Cluster::with_lasting_leader(40).await;
     cluster.propose_domains(0..5).await;
     let lagging = (cluster.leader().await + 1) % 3;
-    cluster.everybody_has("d4").await;
+    cluster.wait_for_domain("d4").await;
     cluster.0[lagging].kill().await;
     cluster.propose_domains(5..150).await;
     let leader = cluster.leader().await;
@@ -44,11 +44,11 @@ async fn who_missed_what_was_cut_gets_a_snapshot() {
     until("a cut log", purged).await;
 
     // Partition the member until the test has subscribed, or the snapshot could arrive unobserved.
-    cluster.0[lagging].links.cut();
+    cluster.0[lagging].links.partition();
     cluster.0[lagging].start().await;
     let mut events = cluster.0[lagging].group().subscribe();
-    cluster.0[lagging].links.mend();
-    cluster.everybody_has("d149").await;
+    cluster.0[lagging].links.heal();
+    cluster.wait_for_domain("d149").await;
     let replaced = async {
         while let Ok(committed) = events.recv().await {
             if matches!(committed, Committed::Replaced { .. }) {
@@ -64,8 +64,8 @@ async fn who_missed_what_was_cut_gets_a_snapshot() {
     cluster.0[lagging].kill().await;
     cluster.0[lagging].start().await;
     cluster.propose(domain("last")).await;
-    cluster.everybody_has("last").await;
-    assert!(has(cluster.0[lagging].group(), "d0"));
+    cluster.wait_for_domain("last").await;
+    assert!(has_domain(cluster.0[lagging].group(), "d0"));
     let leftovers = std::fs::read_dir(cluster.0[lagging].dir.path()).unwrap().filter_map(Result::ok);
     let states = leftovers.filter(|file| file.file_name().to_string_lossy().starts_with("state-")).count();
     assert_eq!(states, 1);
@@ -73,30 +73,30 @@ async fn who_missed_what_was_cut_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_its_group_reads_nothing_and_promises_nothing() {
+async fn a_leader_without_a_quorum_serves_no_reads_and_acknowledges_no_writes() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.propose(domain("before")).await;
     let (old, _) = cluster.read(|_| ()).await;
-    cluster.0[old].links.cut();
+    cluster.0[old].links.partition();
 
     let read = cluster.0[old].group().read(|_| ()).await.unwrap_err();
     assert!(matches!(read, ReadError::Unconfirmed { .. } | ReadError::NotLeader { .. }), "{read}");
-    assert!(has(cluster.0[old].group(), "before"), "a stale read needs nobody");
+    assert!(has_domain(cluster.0[old].group(), "before"), "a stale read needs nobody");
     let proposed = cluster.0[old].group().propose(domain("lost")).await.unwrap_err();
     assert!(matches!(proposed, ProposeError::Unknown { .. } | ProposeError::NotLeader { .. }), "{proposed}");
 
     // The others go on, and nothing the old leader could not commit comes back.
     cluster.propose(domain("meanwhile")).await;
-    cluster.0[old].links.mend();
-    cluster.everybody_has("meanwhile").await;
+    cluster.0[old].links.heal();
+    cluster.wait_for_domain("meanwhile").await;
     cluster.propose(domain("later")).await;
-    cluster.everybody_has("later").await;
+    cluster.wait_for_domain("later").await;
     assert_eq!(states_differing(&cluster).await, 0);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_says_who_leads() {
+async fn a_follower_redirects_to_the_leader() {
     let mut cluster = Cluster::with_lasting_leader(10_000).await;
     let leader = cluster.leader().await;
     let follower = cluster.0[(leader + 1) % 3].group();
@@ -120,7 +120,7 @@ async fn a_clean_shutdown_hands_over_first() {
     // These members would start an election only after the test has given up, so a new leader proves the transfer.
     let mut cluster = Cluster::with_lasting_leader(10_000).await;
     cluster.propose(domain("before")).await;
-    cluster.everybody_has("before").await;
+    cluster.wait_for_domain("before").await;
     let leader = cluster.leader().await;
     let began = Instant::now();
     let group = cluster.0[leader].group.take().unwrap();
@@ -128,7 +128,7 @@ async fn a_clean_shutdown_hands_over_first() {
         cluster.propose(domain("after")).await;
         println!("writes again {} ms after the leader was told to stop", began.elapsed().as_millis());
     });
-    cluster.everybody_has("after").await;
+    cluster.wait_for_domain("after").await;
     cluster.stop().await;
 }
 
@@ -151,23 +151,23 @@ async fn concurrent_proposals_share_syncs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_cut_off_knows_it_and_the_others_hear_of_one_another() {
+async fn only_a_partitioned_member_loses_quorum_contact() {
     let mut cluster = Cluster::start(3, 10_000).await;
     let leader = cluster.leader().await;
     let long = Duration::from_secs(2);
     // A partitioned member keeps its last role in openraft. Test both a follower and the leader.
     for cut in [(leader + 1) % 3, leader] {
-        cluster.0[cut].links.cut();
-        until("silence", || (cluster.0[cut].group().silence() > long).then_some(())).await;
+        cluster.0[cut].links.partition();
+        until("silence", || (cluster.0[cut].group().since_quorum_contact() > long).then_some(())).await;
         let others = cluster.0.iter().enumerate().filter(|(member, _)| *member != cut);
         for (_, member) in others {
             // The others may have to elect a leader first.
             cluster.leader().await;
-            let heard = until("news", || (member.group().silence() < long).then_some(()));
+            let heard = until("news", || (member.group().since_quorum_contact() < long).then_some(()));
             tokio::time::timeout(2 * long, heard).await.expect("the others hear of one another");
         }
-        cluster.0[cut].links.mend();
-        until("news", || (cluster.0[cut].group().silence() < long).then_some(())).await;
+        cluster.0[cut].links.heal();
+        until("news", || (cluster.0[cut].group().since_quorum_contact() < long).then_some(())).await;
     }
     cluster.stop().await;
 }

@@ -14,7 +14,7 @@ use pflex_common::wal::damage;
 use pflex_proto::ids::MdmId;
 use rand::RngExt as _;
 
-use super::kit::{Cluster, Synced, append, entry, has, identity, no_failure};
+use super::kit::{Cluster, Synced, append, entry, has_domain, identity, no_failure};
 use crate::{
     raft::{
         StoreError,
@@ -78,27 +78,27 @@ fn killed_while_appending_it_has_all_it_acknowledged() {
 
 /// The data that is sure to survive a power loss.
 #[derive(Clone, Default)]
-struct Kept {
+struct DurableData {
     /// How long each write-ahead log was before the last sync.
     lengths: HashMap<String, u64>,
     /// The sync mark at that time. It describes the previous sync, which those lengths cover.
     mark: Vec<u8>,
 }
 
-/// A `WalSync` that updates `Kept` at each sync. With `lies` it skips the sync.
-struct Noting {
+/// A `WalSync` that updates `DurableData` at each sync. With `skips_sync` it skips the sync.
+struct RecordingSync {
     real: Box<dyn WalSync>,
-    lies: bool,
+    skips_sync: bool,
     dir: std::path::PathBuf,
-    synced: Arc<Mutex<Kept>>,
+    synced: Arc<Mutex<DurableData>>,
 }
 
-impl WalSync for Noting {
+impl WalSync for RecordingSync {
     fn sync(&mut self) -> io::Result<()> {
-        if self.lies {
+        if self.skips_sync {
             return Ok(());
         }
-        self.real.hand_over()?;
+        self.real.flush_to_os()?;
         let (lengths, mark) = (wal_lengths(&self.dir), fs::read(self.dir.join("synced-up-to"))?);
         self.real.sync()?;
         let mut synced = self.synced.lock().unwrap();
@@ -118,20 +118,20 @@ fn wal_lengths(dir: &Path) -> HashMap<String, u64> {
         .collect()
 }
 
-fn now(dir: &Path) -> Kept {
-    Kept { lengths: wal_lengths(dir), mark: fs::read(dir.join("synced-up-to")).unwrap() }
+fn now(dir: &Path) -> DurableData {
+    DurableData { lengths: wal_lengths(dir), mark: fs::read(dir.join("synced-up-to")).unwrap() }
 }
 
 /// Copies the directory as a power loss may leave it. Each write-ahead log keeps its synced part; the rest may be
 /// truncated or replaced by zeros, garbage or stale data.
-fn power_cut(from: &Path, to: &Path, synced: &Kept, rng: &mut impl rand::Rng) {
+fn simulate_power_loss(from: &Path, to: &Path, synced: &DurableData, rng: &mut impl rand::Rng) {
     fs::create_dir_all(to).unwrap();
     for file in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let name = file.file_name().into_string().unwrap();
         let mut bytes = fs::read(file.path()).unwrap();
         if name.ends_with(".log") {
             let kept = synced.lengths.get(&name).copied().unwrap_or(0);
-            damage::power_cut(&mut bytes, kept as usize, rng);
+            damage::simulate_power_loss(&mut bytes, kept as usize, rng);
         }
         if name == "synced-up-to" {
             bytes.clone_from(&synced.mark);
@@ -143,15 +143,16 @@ fn power_cut(from: &Path, to: &Path, synced: &Kept, rng: &mut impl rand::Rng) {
 }
 
 /// Appends and votes at random, simulates a power loss, and returns an error if acknowledged data is missing.
-async fn one_power_cut(seed: u64, lies: bool) -> Result<(), String> {
+async fn run_power_loss(seed: u64, skips_sync: bool) -> Result<(), String> {
     let mut rng = testing::rng(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     LogStore::create(dir.path(), identity(1)).unwrap();
     // What the creation synced counts too.
     let database = dir.path().join("raft.db");
     let synced = Arc::new(Mutex::new(now(&database)));
-    let wrap =
-        |real| Box::new(Noting { real, lies, dir: database.clone(), synced: synced.clone() }) as Box<dyn WalSync>;
+    let wrap = |real| {
+        Box::new(RecordingSync { real, skips_sync, dir: database.clone(), synced: synced.clone() }) as Box<dyn WalSync>
+    };
     let mut store = LogStore::open_with(dir.path(), identity(1), no_failure(), wrap).unwrap();
     let (mut next, mut acknowledged, mut voted) = (0, None, 0);
     let mut waiting: Vec<(u64, Synced)> = Vec::new();
@@ -173,7 +174,7 @@ async fn one_power_cut(seed: u64, lies: bool) -> Result<(), String> {
     }
     // What was synced by now is at least what was acknowledged; the rest may or may not be there.
     let kept = synced.lock().unwrap().clone();
-    power_cut(&database, &after.path().join("raft.db"), &kept, &mut rng);
+    simulate_power_loss(&database, &after.path().join("raft.db"), &kept, &mut rng);
     drop(store);
 
     let mut store = LogStore::open(after.path(), identity(1), no_failure()).map_err(|error| error.to_string())?;
@@ -192,17 +193,17 @@ async fn one_power_cut(seed: u64, lies: bool) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn a_power_cut_takes_nothing_acknowledged() {
+async fn a_power_loss_keeps_all_acknowledged_writes() {
     for seed in Seeds::new(25) {
-        one_power_cut(seed, false).await.unwrap_or_else(|what| panic!("seed {seed}: {what}"));
+        run_power_loss(seed, false).await.unwrap_or_else(|what| panic!("seed {seed}: {what}"));
     }
 }
 
 #[tokio::test]
-async fn the_power_cut_test_sees_a_sync_that_does_nothing() {
+async fn the_power_loss_test_detects_a_skipped_sync() {
     let mut found = 0;
     for seed in 0..10 {
-        found += usize::from(one_power_cut(seed, true).await.is_err());
+        found += usize::from(run_power_loss(seed, true).await.is_err());
     }
     assert!(found > 0, "a disk that never syncs went unnoticed");
 }
@@ -210,7 +211,7 @@ async fn the_power_cut_test_sees_a_sync_that_does_nothing() {
 /// Damage to the synced part of a write-ahead log is refused, never truncated away. A control without the sync mark
 /// shows that the mark is what detects it.
 #[tokio::test]
-async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
+async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
     let mut unnoticed_without_mark = 0;
     for seed in Seeds::new(25) {
         let mut rng = testing::rng(seed);
@@ -223,7 +224,7 @@ async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
         // Copy the open database, as after a kill: a clean close may flush the memtable and empty the write-ahead log.
         let (database, after) = (dir.path().join("raft.db"), tempfile::tempdir().unwrap());
         let all = now(&database);
-        power_cut(&database, &after.path().join("raft.db"), &all, &mut rng);
+        simulate_power_loss(&database, &after.path().join("raft.db"), &all, &mut rng);
         drop(store);
 
         let (name, length) = all.lengths.iter().max_by_key(|(_, length)| **length).unwrap();
@@ -235,7 +236,7 @@ async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
         while bytes == whole {
             match rng.random_range(0..4) {
                 3 => bytes[from] ^= 1 << rng.random_range(0..8),
-                page => damage::Page::ALL[page].damage(&mut bytes, from, *length as usize, &mut rng),
+                page => damage::LostPage::ALL[page].damage(&mut bytes, from, *length as usize, &mut rng),
             }
         }
         fs::write(&path, &bytes).unwrap();
@@ -273,13 +274,13 @@ async fn what_the_state_lost_is_replayed_from_the_log() {
                 if let Some(name) = wal_lengths(&state.path()).into_keys().max() {
                     let path = state.path().join(name);
                     let mut bytes = fs::read(&path).unwrap();
-                    damage::power_cut(&mut bytes, 0, &mut rng);
+                    damage::simulate_power_loss(&mut bytes, 0, &mut rng);
                     fs::write(path, bytes).unwrap();
                 }
             }
         }
         member.start().await;
-        let lost = |name: &u64| !has(member.group(), &format!("d{name}"));
+        let lost = |name: &u64| !has_domain(member.group(), &format!("d{name}"));
         let lost: Vec<u64> = (0..commands).filter(lost).collect();
         assert!(lost.is_empty(), "seed {seed}: lost {lost:?} of {commands}");
         cluster.stop().await;

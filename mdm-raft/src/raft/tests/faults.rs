@@ -76,9 +76,9 @@ async fn one_fault(cluster: &mut Cluster, world: &World, rng: &mut impl rand::Rn
     let any = rng.random_range(0..cluster.0.len());
     match rng.random_range(0..4) {
         0 => {
-            cluster.0[leader].links.cut();
+            cluster.0[leader].links.partition();
             cluster.leader().await;
-            cluster.0[leader].links.mend();
+            cluster.0[leader].links.heal();
         }
         1 => restart(cluster, world, leader).await,
         2 => restart(cluster, world, any).await,
@@ -91,12 +91,12 @@ async fn one_fault(cluster: &mut Cluster, world: &World, rng: &mut impl rand::Rn
 }
 
 async fn restart(cluster: &mut Cluster, world: &World, member: usize) {
-    cluster.0[member].links.cut();
+    cluster.0[member].links.partition();
     cluster.0[member].group().stop().await;
     cluster.0[member].group = None;
     world.follow(cluster);
     cluster.leader().await;
-    cluster.0[member].links.mend();
+    cluster.0[member].links.heal();
     cluster.0[member].start().await;
     world.follow(cluster);
 }
@@ -118,7 +118,7 @@ async fn nothing_acknowledged_is_lost_and_no_read_is_stale() {
             client.await.unwrap();
         }
         cluster.propose(domain("end")).await;
-        cluster.everybody_has("end").await;
+        cluster.wait_for_domain("end").await;
 
         assert_eq!(*world.stale.lock().unwrap(), Vec::<String>::new(), "seed {seed}: stale reads");
         for group in cluster.running() {

@@ -1,6 +1,6 @@
 //! A Raft group of five survives the crash of any two members without losing acknowledged commands.
 
-use super::kit::{Cluster, domain, has, states_differing};
+use super::kit::{Cluster, domain, has_domain, states_differing};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_members_survive_the_crash_of_each_two_of_them() {
@@ -22,16 +22,16 @@ async fn five_members_survive_the_crash_of_each_two_of_them() {
         acknowledged.push(name);
         let (leader, _) = cluster.read(|_| ()).await;
         for name in &acknowledged {
-            assert!(has(cluster.0[leader].group(), name), "{name} is lost without {a} and {b}");
+            assert!(has_domain(cluster.0[leader].group(), name), "{name} is lost without {a} and {b}");
         }
         cluster.0[a].start().await;
         cluster.0[b].start().await;
     }
     let last = acknowledged.last().unwrap().clone();
-    cluster.everybody_has(&last).await;
+    cluster.wait_for_domain(&last).await;
     assert_eq!(states_differing(&cluster).await, 0);
     for group in cluster.running() {
-        assert!(acknowledged.iter().all(|name| has(group, name)));
+        assert!(acknowledged.iter().all(|name| has_domain(group, name)));
     }
     cluster.stop().await;
 }

@@ -22,7 +22,7 @@ fn open(state: &Path) -> DB {
 
 /// `tests/released.rs` has the whole cluster go on; here are its rows.
 #[test]
-fn what_a_released_build_stored_is_read_and_written_as_it_was() {
+fn the_state_of_a_released_build_round_trips_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released/c8eaa07.tar.gz");
     let unpacked = Command::new("tar").arg("-xzf").arg(sample).arg("-C").arg(dir.path()).arg("./mdm1/data").status();
@@ -57,7 +57,7 @@ async fn the_state_has_another_format_only_while_it_has_rows_that_older_builds_d
     for (body, expected) in [(Body::SetPolicy(set), 2), (Body::DeletePolicy(delete), 1)] {
         let group = RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap();
         let mut leader = group.leader();
-        leader.wait_for(|view| view.leading).await.unwrap();
+        leader.wait_for(|view| view.is_leader).await.unwrap();
         let outcome = group.propose(command::Command::internal(1, body)).await.unwrap();
         assert!(outcome.error().is_none(), "{outcome:?}");
         // Flushes the state, too.

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use crate::{
     command::{Body, Command, proto},
     raft::{
-        FatalHook, GroupConfig, Links, MdmNode, RaftGroup, StoreIdentity,
+        FatalHook, FaultInjector, GroupConfig, MdmNode, RaftGroup, StoreIdentity,
         log_store::LogStore,
         types::{Entry, Proposal, TypeConfig, log_id},
     },
@@ -24,7 +24,7 @@ use crate::{
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xc105));
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(in crate::raft) fn identity(node: u64) -> StoreIdentity {
     StoreIdentity { cluster: CLUSTER, node: MdmId(node), store: StoreUuid(Uuid::from_u128(u128::from(node))) }
@@ -68,7 +68,7 @@ pub(super) struct Member {
     pub(super) dir: TempDir,
     pub(super) identity: StoreIdentity,
     pub(super) address: SocketAddr,
-    pub(super) links: Links,
+    pub(super) links: FaultInjector,
     pub(super) group: Option<RaftGroup>,
     snapshot_after: u64,
     extra_election_ms: u64,
@@ -82,7 +82,7 @@ impl Member {
     }
 
     /// A member for [`Cluster::with_lasting_leader`].
-    pub(super) async fn patient(node: u64, snapshot_after: u64) -> Self {
+    pub(super) async fn with_long_election_timeout(node: u64, snapshot_after: u64) -> Self {
         Self::create(node, snapshot_after, 60_000).await
     }
 
@@ -93,7 +93,7 @@ impl Member {
         let port = TcpSocket::new_v4().unwrap();
         port.set_reuseaddr(true).unwrap();
         port.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let (address, links) = (port.local_addr().unwrap(), Links::default());
+        let (address, links) = (port.local_addr().unwrap(), FaultInjector::default());
         let mut member =
             Self { dir, identity, address, links, group: None, snapshot_after, extra_election_ms, _port: port };
         member.start().await;
@@ -108,7 +108,7 @@ impl Member {
         config.extra_election_ms = self.extra_election_ms;
         config.propose_timeout = Duration::from_secs(3);
         // A killed member may still be closing its databases in the background, unlike a killed process.
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + TIMEOUT;
         self.group = loop {
             match RaftGroup::open(self.dir.path(), config.clone()).await {
                 Err(error) if format!("{error:?}").contains("InUse") && std::time::Instant::now() < deadline => {
@@ -157,14 +157,14 @@ impl Cluster {
     /// of half a second can cause an election.
     pub(super) async fn with_lasting_leader(snapshot_after: u64) -> Self {
         // Grow from one member: a first election among three may fail, and would be repeated only after a minute.
-        let first = Member::patient(1, snapshot_after).await;
+        let first = Member::with_long_election_timeout(1, snapshot_after).await;
         let group = first.group().clone();
         group.bootstrap([(MdmId(1), first.node())].into()).await.unwrap();
         let mut cluster = Self(vec![first]);
         cluster.propose(bootstrap()).await;
         for node in 2..=3 {
-            let member = Member::patient(node, snapshot_after).await;
-            group.add_learner(MdmId(node), member.node(), Some(PATIENCE)).await.unwrap();
+            let member = Member::with_long_election_timeout(node, snapshot_after).await;
+            group.add_learner(MdmId(node), member.node(), Some(TIMEOUT)).await.unwrap();
             cluster.0.push(member);
         }
         group.change_voters((1..=3).map(MdmId).collect()).await.unwrap();
@@ -177,12 +177,12 @@ impl Cluster {
 
     /// Waits until a running, reachable member is the leader, and returns its index.
     pub(super) async fn leader(&self) -> usize {
-        until("a leader", || self.0.iter().position(|member| member.leads())).await
+        until("a leader", || self.0.iter().position(|member| member.is_leader())).await
     }
 
     /// Retries `command` until a leader applies it. The command must be idempotent.
     pub(super) async fn propose(&self, command: Command) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader().await;
             match self.0[leader].group().propose(command.clone()).await {
@@ -197,7 +197,7 @@ impl Cluster {
 
     /// Retries a linearizable read until it succeeds. Also returns the index of the member that served it.
     pub(super) async fn read<T>(&self, look: impl Fn(&State) -> T) -> (usize, (Revision, T)) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader().await;
             match self.0[leader].group().read(&look).await {
@@ -214,8 +214,8 @@ impl Cluster {
     }
 
     /// Waits until every running member has the domain.
-    pub(super) async fn everybody_has(&self, name: &str) {
-        let all = || self.running().all(|group| has(group, name)).then_some(());
+    pub(super) async fn wait_for_domain(&self, name: &str) {
+        let all = || self.running().all(|group| has_domain(group, name)).then_some(());
         until(&format!("{name} everywhere"), all).await;
     }
 
@@ -229,18 +229,18 @@ impl Cluster {
 }
 
 impl Member {
-    fn leads(&self) -> bool {
-        !self.links.are_cut() && self.group.as_ref().is_some_and(|group| group.leader().get().leading)
+    fn is_leader(&self) -> bool {
+        !self.links.is_partitioned() && self.group.as_ref().is_some_and(|group| group.leader().get().is_leader)
     }
 }
 
-pub(super) fn has(group: &RaftGroup, name: &str) -> bool {
+pub(super) fn has_domain(group: &RaftGroup, name: &str) -> bool {
     group.read_stale(|state| state.domain_by_name(name).is_some()).1
 }
 
 /// Polls `probe` until it returns a value, and panics on timeout.
 pub(super) async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = probe() {
             return found;

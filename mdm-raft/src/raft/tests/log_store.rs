@@ -21,27 +21,27 @@ use crate::raft::{
 };
 
 /// A disk whose syncs wait for the test, and fail when it says so.
-struct Gate {
+struct GatedSync {
     real: Box<dyn WalSync>,
-    verdicts: mpsc::Receiver<bool>,
+    results: mpsc::Receiver<bool>,
 }
 
-impl WalSync for Gate {
+impl WalSync for GatedSync {
     fn sync(&mut self) -> io::Result<()> {
         // Once the test has dropped the sender, let every sync succeed.
-        if self.verdicts.recv().unwrap_or(true) { self.real.sync() } else { Err(io::Error::other("planted")) }
+        if self.results.recv().unwrap_or(true) { self.real.sync() } else { Err(io::Error::other("planted")) }
     }
 }
 
 fn gated(dir: &std::path::Path, fatal: FatalHook) -> (LogStore, mpsc::Sender<bool>) {
     LogStore::create(dir, identity(1)).unwrap();
-    let (sender, verdicts) = mpsc::channel();
-    let wrap = |real| Box::new(Gate { real, verdicts }) as Box<dyn WalSync>;
+    let (sender, results) = mpsc::channel();
+    let wrap = |real| Box::new(GatedSync { real, results }) as Box<dyn WalSync>;
     (LogStore::open_with(dir, identity(1), fatal, wrap).unwrap(), sender)
 }
 
 #[tokio::test]
-async fn all_that_waits_shares_one_sync() {
+async fn all_waiters_share_one_sync() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, verdicts) = gated(dir.path(), no_failure());
     let mut waiting = Vec::new();
@@ -160,7 +160,7 @@ async fn another_store_of_the_same_member_is_refused() {
 }
 
 #[tokio::test]
-async fn a_store_in_use_is_said_to_be() {
+async fn a_store_in_use_is_reported_as_such() {
     let dir = tempfile::tempdir().unwrap();
     LogStore::create(dir.path(), identity(1)).unwrap();
     let _open = LogStore::open(dir.path(), identity(1), no_failure()).unwrap();
@@ -169,7 +169,7 @@ async fn a_store_in_use_is_said_to_be() {
 }
 
 #[tokio::test]
-async fn cut_and_purged_entries_stay_away_after_reopening() {
+async fn truncated_and_purged_entries_stay_deleted_after_reopening() {
     let dir = tempfile::tempdir().unwrap();
     ten_entries(dir.path()).await;
     {

@@ -6,7 +6,7 @@ use pflex_common::net::TlsContext;
 use pflex_proto::ids::{MdmId, StoreUuid};
 use uuid::Uuid;
 
-use super::kit::{Cluster, Member, domain, has, no_failure, until};
+use super::kit::{Cluster, Member, domain, has_domain, no_failure, until};
 use crate::{
     command::{Body, Command, proto},
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
@@ -17,7 +17,7 @@ use crate::{
 async fn a_member_joins_and_another_leaves() {
     let mut cluster = Cluster::with_lasting_leader(10_000).await;
     cluster.propose(domain("before")).await;
-    let newcomer = Member::patient(4, 10_000).await;
+    let newcomer = Member::with_long_election_timeout(4, 10_000).await;
     let leader = cluster.leader().await;
     let leaving = (leader + 1) % 3;
     let group = cluster.0[leader].group().clone();
@@ -29,9 +29,9 @@ async fn a_member_joins_and_another_leaves() {
     group.change_voters(voters.clone()).await.unwrap();
     cluster.0[leaving].kill().await;
     cluster.propose(domain("after")).await;
-    cluster.everybody_has("after").await;
+    cluster.wait_for_domain("after").await;
     assert_eq!(group.status().voters, [voters]);
-    assert!(has(cluster.0[3].group(), "before"));
+    assert!(has_domain(cluster.0[3].group(), "before"));
     cluster.stop().await;
 }
 
@@ -47,11 +47,11 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
         let goal: BTreeSet<_> = (1..=4).map(MdmId).filter(|id| *id != leaving).collect();
         let (group, links) = (cluster.0[leader].group().clone(), cluster.0[leader].links.clone());
         if group.add_learner(MdmId(4), cluster.0[3].node(), Some(Duration::from_secs(20))).await.is_ok() {
-            links.cut_between_the_steps_of_a_change();
+            links.partition_in_joint_consensus();
             let voters = goal.clone();
             let change = tokio::spawn(async move { group.change_voters(voters).await });
-            until("the first step", || (links.are_cut() || change.is_finished()).then_some(())).await;
-            if links.are_cut() {
+            until("the first step", || (links.is_partitioned() || change.is_finished()).then_some(())).await;
+            if links.is_partitioned() {
                 break (cluster, leader, leaving, goal, change);
             }
         }
@@ -74,18 +74,18 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
 
     // Only the old leader's log has its own second entry. It must adopt the new leader's instead.
     cluster.0[leader].links.disarm();
-    cluster.0[leader].links.mend();
+    cluster.0[leader].links.heal();
     cluster.0[leader].start().await;
     until("the old leader to know it too", || (finished(&cluster) == 3).then_some(())).await;
-    until("the old leader to have the rest", || has(cluster.0[leader].group(), "after").then_some(())).await;
+    until("the old leader to have the rest", || has_domain(cluster.0[leader].group(), "after").then_some(())).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_made_anew_under_an_old_id_gets_no_vote() {
+async fn a_recreated_store_under_an_old_id_gets_no_vote() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.propose(domain("before")).await;
-    cluster.everybody_has("before").await;
+    cluster.wait_for_domain("before").await;
     let leader = cluster.leader().await;
     let (lost, dead) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.0[lost].kill().await;
@@ -107,7 +107,7 @@ async fn a_store_made_anew_under_an_old_id_gets_no_vote() {
     // The third member returns, and the Raft group continues without the recreated store.
     cluster.0[dead].start().await;
     cluster.propose(domain("after")).await;
-    let others = || has(cluster.0[dead].group(), "after").then_some(());
+    let others = || has_domain(cluster.0[dead].group(), "after").then_some(());
     until("the third to have it", others).await;
     cluster.stop().await;
 }
@@ -128,7 +128,7 @@ async fn a_directory_is_opened_by_its_owner_only() {
 }
 
 #[tokio::test]
-async fn a_creation_that_was_cut_short_is_done_again() {
+async fn an_interrupted_store_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let first = super::kit::identity(1);
     RaftGroup::create_store(dir.path(), first).unwrap();
@@ -176,7 +176,7 @@ async fn a_removed_member_takes_over_nothing_that_has_a_leader() {
     let record = proto::RecordMdms { stores: Vec::new(), removed: vec![removed.node.get()], what: "removed".into() };
     cluster.propose(Command::internal(0, Body::RecordMdms(record))).await;
     cluster.propose(domain("after")).await;
-    cluster.everybody_has("after").await;
+    cluster.wait_for_domain("after").await;
     for member in [&cluster.0[leader], &cluster.0[follower]] {
         let ends = pb::Ends {
             cluster: removed.cluster.as_bytes().to_vec(),

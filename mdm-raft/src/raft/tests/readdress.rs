@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::MdmId;
 
 use super::kit::{CLUSTER, Cluster, domain, until};
-use crate::raft::{MdmNode, StoppedStore, StoreError};
+use crate::raft::{MdmNode, OfflineStore, StoreError};
 
 /// Moves each member to a port of another loopback address.
 fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MdmNode> {
@@ -15,10 +15,10 @@ fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MdmNode> {
     cluster.0.iter().map(|member| (member.identity.node, member.node())).collect()
 }
 
-async fn stopped(cluster: &Cluster, index: usize) -> StoppedStore {
+async fn stopped(cluster: &Cluster, index: usize) -> OfflineStore {
     let member = &cluster.0[index];
     // A killed member may still be closing its databases, unlike a killed process.
-    until("the store to be closed", || match StoppedStore::open(member.dir.path(), CLUSTER, member.identity.node) {
+    until("the store to be closed", || match OfflineStore::open(member.dir.path(), CLUSTER, member.identity.node) {
         Err(StoreError::InUse { .. } | StoreError::Mark(_)) => None,
         opened => Some(opened.unwrap()),
     })
@@ -30,9 +30,9 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
     // Snapshot so often that the membership entry is purged from the log.
     let mut cluster = Cluster::start(3, 20).await;
     cluster.propose_domains(0..60).await;
-    cluster.everybody_has("d59").await;
+    cluster.wait_for_domain("d59").await;
     let running = &cluster.0[0];
-    assert!(StoppedStore::open(running.dir.path(), CLUSTER, running.identity.node).is_err(), "it runs");
+    assert!(OfflineStore::open(running.dir.path(), CLUSTER, running.identity.node).is_err(), "it runs");
 
     cluster.stop().await;
     let moved = renumber(&mut cluster);
@@ -52,7 +52,7 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
         member.start().await;
     }
     cluster.propose(domain("after")).await;
-    cluster.everybody_has("after").await;
+    cluster.wait_for_domain("after").await;
     for group in cluster.running() {
         let status = group.status();
         assert_eq!((status.members, status.voters.len(), status.voters[0].len()), (moved.clone(), 1, 3));
@@ -62,7 +62,7 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
 
 /// A crash between updating the state and the log leaves a store that opens, and repeating the change completes it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_a_crash_cut_short_is_finished_by_the_next() {
+async fn a_readdress_interrupted_by_a_crash_is_finished_by_the_next() {
     let mut cluster = Cluster::start(1, 10_000).await;
     cluster.propose_domains(0..5).await;
     cluster.stop().await;

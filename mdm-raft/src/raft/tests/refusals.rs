@@ -8,7 +8,7 @@ use rocksdb::{DB, Options};
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use super::kit::{CLUSTER, append, domain, entry, has, identity, no_failure};
+use super::kit::{CLUSTER, append, domain, entry, has_domain, identity, no_failure};
 use crate::raft::{GroupConfig, MdmNode, RaftGroup, log_store::LogStore};
 
 const ADVICE: &str = "cluster replace-node";
@@ -40,7 +40,7 @@ pub(super) async fn store() -> TempDir {
     };
     group.bootstrap([(MdmId(1), node)].into()).await.unwrap();
     let mut leader = group.leader();
-    leader.wait_for(|view| view.leading).await.unwrap();
+    leader.wait_for(|view| view.is_leader).await.unwrap();
     group.propose(super::kit::bootstrap()).await.unwrap();
     for name in ["a", "b", "c"] {
         group.propose(domain(name)).await.unwrap();
@@ -52,7 +52,7 @@ pub(super) async fn store() -> TempDir {
 /// Dropping a member must close its databases synchronously. One that is still closing at exit aborts the process, so a
 /// failed start would end with a signal.
 #[tokio::test]
-async fn who_is_dropped_without_an_end_has_closed_its_databases() {
+async fn a_member_dropped_without_shutdown_closes_its_databases() {
     let dir = store().await;
     for _ in 0..10 {
         drop(RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap());
@@ -75,7 +75,7 @@ pub(super) fn state_dir(dir: &Path) -> std::path::PathBuf {
 }
 
 #[tokio::test]
-async fn a_missing_log_entry_names_itself_and_the_way_out() {
+async fn a_missing_log_entry_is_reported_with_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     RaftGroup::create_store(dir.path(), identity(1)).unwrap();
     let mut log = LogStore::open(dir.path(), identity(1), no_failure()).unwrap();
@@ -89,7 +89,7 @@ async fn a_missing_log_entry_names_itself_and_the_way_out() {
 }
 
 #[tokio::test]
-async fn a_strangers_store_is_named_and_left_alone() {
+async fn a_foreign_store_is_reported_and_untouched() {
     let dir = store().await;
     let other = ClusterId(Uuid::from_u128(0x07e4));
     let said = refusal(dir.path(), config(other, 1)).await;
@@ -122,7 +122,7 @@ async fn a_newer_format_asks_for_the_newer_version() {
 }
 
 #[tokio::test]
-async fn a_lost_store_is_never_made_anew() {
+async fn a_lost_store_is_never_recreated() {
     let dir = store().await;
     let empty = tempfile::tempdir().unwrap();
     let said = refusal(empty.path(), config(CLUSTER, 1)).await;
@@ -136,7 +136,7 @@ async fn a_lost_store_is_never_made_anew() {
 
 /// RocksDB loops forever on a WAL in which one bit of a record's type is flipped.
 #[tokio::test]
-async fn a_damaged_record_hangs_nobody_and_what_the_state_lacks_comes_from_the_log() {
+async fn a_corrupt_record_causes_no_hang_and_missing_state_is_replayed() {
     for part in ["raft.db", "state"] {
         let dir = store().await;
         let database = if part == "state" { state_dir(dir.path()) } else { dir.path().join(part) };
@@ -151,9 +151,9 @@ async fn a_damaged_record_hangs_nobody_and_what_the_state_lacks_comes_from_the_l
         if part == "state" {
             let group = RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap();
             let mut leader = group.leader();
-            leader.wait_for(|view| view.leading).await.unwrap();
+            leader.wait_for(|view| view.is_leader).await.unwrap();
             group.propose(domain("d")).await.unwrap();
-            assert!(["a", "b", "c", "d"].iter().all(|name| has(&group, name)));
+            assert!(["a", "b", "c", "d"].iter().all(|name| has_domain(&group, name)));
             group.stop().await;
         } else {
             let said = refusal(dir.path(), config(CLUSTER, 1)).await;
@@ -164,7 +164,7 @@ async fn a_damaged_record_hangs_nobody_and_what_the_state_lacks_comes_from_the_l
 
 /// The store must be private, because it holds the cluster's keys.
 #[tokio::test]
-async fn a_store_is_its_owners_alone_also_one_of_before() {
+async fn new_and_existing_stores_are_accessible_only_to_their_owner() {
     use std::{fs, os::unix::fs::PermissionsExt as _};
     let mode = |dir: &Path| fs::metadata(dir).unwrap().permissions().mode() & 0o777;
     let parent = tempfile::tempdir().unwrap();

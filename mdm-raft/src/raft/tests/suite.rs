@@ -16,12 +16,12 @@ use crate::{
 /// Builds the stores as a real member does.
 struct Builder;
 /// Builds the stores without the log's entry cache, so that all reads go to the database.
-struct Forgetful;
+struct UncachedBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Forgetful {
+impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for UncachedBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateStore), StorageError<TypeConfig>> {
         let (dir, log, state) = Builder.build().await?;
-        Ok((dir, log.forget(), state))
+        Ok((dir, log.without_cache(), state))
     }
 }
 
@@ -38,7 +38,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
 #[tokio::test]
 async fn openrafts_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
-    Suite::test_all(Forgetful).await.unwrap();
+    Suite::test_all(UncachedBuilder).await.unwrap();
 }
 
 /// Skipping a command of a newer version would make this member's state diverge from the others'.

@@ -7,7 +7,7 @@ use pflex_proto::{
     ids::{ClusterId, KeyId, MdmId, StoreUuid},
 };
 
-use super::{Context, Effect, Refusal, audit::Deed, done, secret::secret, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, done, secret::secret, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -23,7 +23,7 @@ impl State {
     pub(super) fn bootstrap(&mut self, context: Context, bootstrap: &proto::BootstrapCluster) -> Effect {
         if let Some(cluster) = self.cluster() {
             let what = "it is already bootstrapped, and its identity cannot change";
-            return Err(Refusal::new(ErrorCode::AlreadyExists, format!("cluster {}", cluster.id), what));
+            return Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("cluster {}", cluster.id), what));
         }
         let id = ClusterId::from_slice(&bootstrap.cluster_id)
             .map_err(|why| validate::invalid("cluster", format!("its id is not a UUID: {why}")))?;
@@ -33,7 +33,7 @@ impl State {
         }
         let key = KeyId(bootstrap.key_id);
         if let Some(founding) = &bootstrap.founding {
-            self.found(context, founding)?;
+            self.bootstrap_secured(context, founding)?;
         }
         self.config.put(ConfigRow::Cluster(Cluster::new(id, key, bootstrap.founding.is_some())));
         self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
@@ -41,14 +41,14 @@ impl State {
         done(0_u64)
     }
 
-    pub(super) fn bootstrap_deed(bootstrap: &proto::BootstrapCluster) -> Deed {
+    pub(super) fn bootstrap_event(bootstrap: &proto::BootstrapCluster) -> AuditEvent {
         let what = match &bootstrap.founding {
             Some(founding) => {
                 format!("bootstrapped with a certificate authority and the administrator {}", founding.user)
             }
             None => "bootstrapped".to_owned(),
         };
-        Deed::new("cluster.bootstrap", "cluster", what)
+        AuditEvent::new("cluster.bootstrap", "cluster", what)
     }
 
     /// Records the start of a new Raft leadership, to which all following revisions belong.
@@ -58,7 +58,7 @@ impl State {
         }
         // Commands without `since_last_command` keep their original meaning, because a member may replay them.
         let from = if begin.since_last_command { context.previous.next() } else { context.revision };
-        self.note_leadership(from, LeadershipMark(begin.mark));
+        self.record_leadership(from, LeadershipMark(begin.mark));
         done(0_u64)
     }
 
@@ -73,7 +73,7 @@ impl State {
                 Some(before) if before != store => {
                     let what = "this id belongs to another store; an MDM that lost its store must rejoin under a new \
                          id: run `pflex cluster replace-node`";
-                    return Err(Refusal::new(ErrorCode::AlreadyExists, object, what));
+                    return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, what));
                 }
                 Some(_) | None => {}
             }
@@ -86,21 +86,21 @@ impl State {
         // Without a CA, members have no certificates to reject. Skipping this also keeps the state identical on members
         // of an older build, which has no CA support.
         if !self.authorities.is_empty() {
-            self.shut_out(record);
+            self.update_removed_mdms(record);
         }
         for id in &record.removed {
             let name = format!("mdm{id}");
             let registered = self.nodes.values().find(|node| node.component.kind == Kind::Mdm && node.name == name);
             if let Some(component) = registered.map(|node| node.component) {
                 self.nodes.remove(component);
-                self.forget_component(component);
+                self.remove_component_rows(component);
             }
         }
         done(0_u64)
     }
 
     /// Updates the set of removed MDMs, which are rejected until they are added again.
-    fn shut_out(&mut self, record: &proto::RecordMdms) {
+    fn update_removed_mdms(&mut self, record: &proto::RecordMdms) {
         let mut removed = match self.config.get(ConfigKey::RemovedMdms) {
             Some(ConfigRow::RemovedMdms(removed)) => removed.clone(),
             _ => BTreeSet::new(),
@@ -112,7 +112,7 @@ impl State {
         self.config.put(ConfigRow::RemovedMdms(removed));
     }
 
-    pub(super) fn record_mdms_deed(record: &proto::RecordMdms) -> Deed {
-        Deed::new("cluster.members", "cluster", record.what.clone())
+    pub(super) fn record_mdms_event(record: &proto::RecordMdms) -> AuditEvent {
+        AuditEvent::new("cluster.members", "cluster", record.what.clone())
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{DeviceId, PgId};
 
-use super::{Effect, Refusal, audit::Deed, done, validate};
+use super::{CommandRejection, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     placement::{self, Candidate},
@@ -32,33 +32,36 @@ impl State {
         if set.copies == before.copies {
             return done(id.get());
         }
-        self.not_recovering(&object)?;
+        self.check_not_recovering(&object)?;
         let pool = Pool { copies: set.copies, ..before.clone() };
-        let places = self.places_for(&pool).map_err(|what| Refusal::new(ErrorCode::Precondition, &object, what))?;
+        let replica_targets = self
+            .assign_replicas(&pool)
+            .map_err(|what| CommandRejection::new(ErrorCode::Precondition, &object, what))?;
         if pool.copies > before.copies {
-            self.room_for(&object, &pool, 0.into(), 0.into())?;
+            self.check_overcommit(&object, &pool, 0.into(), 0.into())?;
         }
         self.pools.put(pool);
-        for (pg, replicas) in places {
+        for (pg, replicas) in replica_targets {
             let Some(mut config) = self.pgs.get(pg).map(|pg| pg.config.clone()) else { continue };
             config.in_sync.retain(|member| replicas.contains(&member.device));
-            self.open_epoch_on(pg, replicas.into(), config.in_sync, config.primary);
+            self.open_epoch_with_assignment(pg, replicas.into(), config.in_sync, config.primary);
         }
         self.place_if_unplaced(id);
         done(id.get())
     }
 
-    pub(super) fn set_copies_deed(set: &proto::SetCopies) -> Deed {
-        let deed = |what: String| Deed::new("pool.copies", format!("pool {}", set.pool), what);
+    pub(super) fn set_copies_event(set: &proto::SetCopies) -> AuditEvent {
+        let audit_event = |what: String| AuditEvent::new("pool.copies", format!("pool {}", set.pool), what);
         match set.copies {
-            1 => deed("now keeps 1 copy: any device failure loses data".to_owned()).severe(Severity::Warning),
-            copies => deed(format!("now keeps {copies} copies")),
+            1 => audit_event("now keeps 1 copy: any device failure loses data".to_owned())
+                .with_severity(Severity::Warning),
+            copies => audit_event(format!("now keeps {copies} copies")),
         }
     }
 
     /// Returns each PG's replica devices for the replica count of `pool`, or the reason why the count cannot change
     /// now.
-    fn places_for(&self, pool: &Pool) -> Result<Vec<(PgId, Vec<DeviceId>)>, String> {
+    fn assign_replicas(&self, pool: &Pool) -> Result<Vec<(PgId, Vec<DeviceId>)>, String> {
         let (copies, candidates) = (pool.copies as usize, self.candidates(pool.id));
         let mut load = Load::new();
         self.pgs_of(pool.id).flat_map(|pg| &pg.replicas).for_each(|device| *load.entry(*device).or_default() += 1);
@@ -69,7 +72,7 @@ impl State {
                      {domains}; add a server first"
             )
         };
-        let mut places = Vec::new();
+        let mut replica_targets = Vec::new();
         for pg in self.pgs_of(pool.id) {
             if pg.config.primary.is_none() || !pg.is_activated() {
                 return Err(format!("placement group {} is not serving IO; try again when it is active", pg.id));
@@ -80,32 +83,33 @@ impl State {
             }
             let mut replicas = pg.replicas.clone();
             while replicas.len() < copies {
-                let device = self.further_place(&replicas, &candidates, &load).ok_or_else(too_few)?;
+                let device = self.pick_extra_target(&replicas, &candidates, &load).ok_or_else(too_few)?;
                 *load.entry(device).or_default() += 1;
                 replicas.push(device);
             }
             while replicas.len() > copies {
-                let device =
-                    self.least_needed(pg, &replicas, &load).expect("at least one of two replicas is not the primary");
+                let device = self
+                    .pick_replica_to_remove(pg, &replicas, &load)
+                    .expect("at least one of two replicas is not the primary");
                 load.entry(device).and_modify(|copies| *copies -= 1);
                 replicas.retain(|other| *other != device);
             }
-            places.push((pg.id, replicas));
+            replica_targets.push((pg.id, replicas));
         }
-        Ok(places)
+        Ok(replica_targets)
     }
 
     /// Returns the least loaded device that shares no fault domain with `replicas` (I5).
-    fn further_place(&self, replicas: &[DeviceId], candidates: &[Candidate], load: &Load) -> Option<DeviceId> {
+    fn pick_extra_target(&self, replicas: &[DeviceId], candidates: &[Candidate], load: &Load) -> Option<DeviceId> {
         let taken: Vec<_> =
-            replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.domain_of(row)).collect();
+            replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.fault_domain_of(row)).collect();
         let apart = candidates.iter().filter(|candidate| !taken.contains(&candidate.domain));
         apart.map(|candidate| candidate.device).min_by_key(|device| self.load_per_byte(*device, load))
     }
 
     /// Picks the replica to remove, never the primary. Prefers one that is out of sync, then one whose device is down,
     /// draining or in maintenance, then the one on the most loaded device.
-    fn least_needed(&self, pg: &Pg, replicas: &[DeviceId], load: &Load) -> Option<DeviceId> {
+    fn pick_replica_to_remove(&self, pg: &Pg, replicas: &[DeviceId], load: &Load) -> Option<DeviceId> {
         replicas.iter().copied().filter(|device| Some(*device) != pg.config.primary).max_by_key(|id| {
             let device = self.devices.get(*id);
             let goes = device.is_none_or(|row| !row.alive || row.draining.is_some() || self.is_in_maintenance(row.sds));

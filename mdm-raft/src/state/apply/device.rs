@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{ByteCount, DeviceId, DeviceUuid, DomainId, Incarnation, PoolId, SdsId};
 
 use super::{
-    Context, Effect, Refusal,
-    audit::Deed,
+    CommandRejection, Context, Effect,
+    audit::AuditEvent,
     cut, done, double,
     pg::{Restart, Restarts},
     validate::{self, invalid},
@@ -16,7 +16,7 @@ use crate::{
     state::{
         State,
         limits::MAX_DEVICES,
-        model::{Device, Losses, Severity},
+        model::{Device, FailureHistory, Severity},
     },
 };
 
@@ -31,7 +31,7 @@ pub(super) struct OpenedDevice {
     /// The device lost the data of its earlier incarnations (S13).
     pub(super) empty: bool,
     /// The id from the superblock, for a device added after the backup that the cluster was restored from (S19).
-    keeps: Option<DeviceId>,
+    superblock_id: Option<DeviceId>,
     /// The pool that the device belongs to or will join.
     pool: Option<PoolId>,
 }
@@ -56,7 +56,7 @@ impl State {
         domain: DomainId,
         same_process: bool,
         raw: &proto::OpenedDevice,
-    ) -> Result<OpenedDevice, Refusal> {
+    ) -> Result<OpenedDevice, CommandRejection> {
         let object = format!("device {}", raw.path);
         let uuid = DeviceUuid::from_slice(&raw.uuid).map_err(|why| invalid(&object, why.to_string()))?;
         let incarnation = validate::incarnation(&object, raw.incarnation)?;
@@ -66,14 +66,14 @@ impl State {
         let known = self.names.devices.get(&uuid).and_then(|id| self.devices.get(*id));
         match known {
             Some(device) => check_known(device, sds, incarnation, same_process, raw)?,
-            None if raw.device_id != 0 && !self.is_of_after_the_backup(DeviceId(raw.device_id)) => {
+            None if raw.device_id != 0 && !self.is_device_newer_than_backup(DeviceId(raw.device_id)) => {
                 let what = format!(
                     "its superblock says device {}, which this cluster does not know; if the MDMs lost their \
                          state, run `pflex cluster restore --from-servers`, otherwise remove the device from the \
                          configuration file",
                     raw.device_id
                 );
-                return Err(Refusal::new(ErrorCode::Precondition, object, what));
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
             }
             None => {}
         }
@@ -88,7 +88,7 @@ impl State {
         };
         let sorted = |pool: &PoolId| pool.get() == raw.sorted_pool_id;
         if let Some(pool) = pool.filter(sorted).and_then(|pool| self.pools.get(pool)) {
-            self.is_sorted_by_now(&object, pool, raw.pg_count)?;
+            self.check_store_pg_count(&object, pool, raw.pg_count)?;
         }
         Ok(OpenedDevice {
             uuid,
@@ -97,13 +97,13 @@ impl State {
             capacity: ByteCount(raw.capacity_bytes),
             path: validate::text(&object, "path", &raw.path)?,
             empty: raw.empty,
-            keeps: Some(DeviceId(raw.device_id)).filter(|id| known.is_none() && *id != DeviceId(0)),
+            superblock_id: Some(DeviceId(raw.device_id)).filter(|id| known.is_none() && *id != DeviceId(0)),
             pool,
         })
     }
 
     /// Returns the pool that a new device joins: the named one, else the first of its domain, else `None`.
-    fn pool_for_device(&self, domain: DomainId, name: &str) -> Result<Option<PoolId>, Refusal> {
+    fn pool_for_device(&self, domain: DomainId, name: &str) -> Result<Option<PoolId>, CommandRejection> {
         if name.is_empty() {
             return Ok(self.pools.values().find(|pool| pool.domain == domain).map(|pool| pool.id));
         }
@@ -114,7 +114,7 @@ impl State {
         Ok(Some(pool.id))
     }
 
-    pub(super) fn room_for_devices(&self, opened: &[OpenedDevice]) -> Result<(), Refusal> {
+    pub(super) fn check_device_limit(&self, opened: &[OpenedDevice]) -> Result<(), CommandRejection> {
         let new = opened.iter().filter(|device| device.known.is_none()).count();
         if self.devices.len() + new > MAX_DEVICES {
             Err(validate::limit("device", MAX_DEVICES, "devices"))
@@ -135,12 +135,13 @@ impl State {
         // Decide from the state before any change: which device has the last replica must not depend on the order
         // below.
         let in_service = |id| self.devices.get(id).is_some_and(|device| device.alive);
-        let kept_out = |id| !admit || (!in_service(id) && self.device_kept_out(id, context.log_time).is_some());
-        let kept_out: BTreeSet<DeviceId> =
-            opened.iter().filter_map(|device| device.known).filter(|id| kept_out(*id)).collect();
+        let readmission =
+            |id| !admit || (!in_service(id) && self.device_readmission_time(id, context.log_time).is_some());
+        let readmission: BTreeSet<DeviceId> =
+            opened.iter().filter_map(|device| device.known).filter(|id| readmission(*id)).collect();
         let mut touched: BTreeSet<DeviceId> = self.devices_of(sds).map(|device| device.id).collect();
         for device in &touched {
-            self.devices.update(*device, |device| device.serve(false, context.log_time));
+            self.devices.update(*device, |device| device.set_in_service(false, context.log_time));
         }
         let mut restarted = Restarts::new();
         let mut grown: BTreeSet<PoolId> = BTreeSet::new();
@@ -158,22 +159,22 @@ impl State {
                         .is_some_and(|pool| !pool.used);
                     let before = self.devices.get(id).map_or(device.incarnation, |known| known.incarnation);
                     if !device.empty || never_used {
-                        let (now, forgot) = (device.incarnation, device.incarnation > before);
-                        restarted.insert(id, Restart { before, now, forgot });
+                        let (now, lost_unflushed) = (device.incarnation, device.incarnation > before);
+                        restarted.insert(id, Restart { before, now, lost_unflushed });
                     }
                     self.devices.update(id, |known| {
                         known.incarnation = device.incarnation;
                         if device.empty {
                             known.journal_groups = 0;
                         }
-                        known.no_room = known.no_room.filter(|_| known.capacity == device.capacity);
+                        known.out_of_space = known.out_of_space.filter(|_| known.capacity == device.capacity);
                         known.capacity = device.capacity;
                         known.path.clone_from(&device.path);
-                        if known.refused.take().is_some_and(|refused| refused.as_it_is) {
+                        if known.refused.take().is_some_and(|refused| refused.use_older_files) {
                             // The journal continues from an earlier position (S26).
                             known.journal_groups = 0;
                         }
-                        known.serve(!kept_out.contains(&id), context.log_time);
+                        known.set_in_service(!readmission.contains(&id), context.log_time);
                     });
                     id
                 }
@@ -186,17 +187,17 @@ impl State {
             touched.insert(id);
             ids.push(id);
         }
-        self.settle_pgs(&touched, &restarted);
+        self.reconfigure_for_liveness(&touched, &restarted);
         for pool in grown {
-            self.leave_alone_no_more(pool);
+            self.resume_auto_rebalance(pool);
             self.place_pool(pool);
         }
         ids
     }
 
     fn add_device(&mut self, context: Context, sds: SdsId, alive: bool, device: &OpenedDevice) -> DeviceId {
-        let id = device.keeps.unwrap_or_else(|| {
-            self.take_id(|counters| {
+        let id = device.superblock_id.unwrap_or_else(|| {
+            self.allocate_id(|counters| {
                 counters.device = counters.device.next();
                 counters.device
             })
@@ -212,45 +213,45 @@ impl State {
             capacity: device.capacity,
             path: device.path.clone(),
             alive,
-            losses: Losses::default(),
+            failures: FailureHistory::default(),
             awaited: false,
             reported_by: None,
-            lost_at: (!alive).then_some(context.log_time),
+            down_since: (!alive).then_some(context.log_time),
             slow: None,
             faults: None,
             draining: lent,
-            lent: lent.is_some(),
-            owed: false,
+            drain_is_temporary: lent.is_some(),
+            needs_refill: false,
             journal_groups: 0,
-            no_room: None,
+            out_of_space: None,
             refused: None,
         });
         id
     }
 
     /// Records whether the leader considers a disk slow.
-    pub(super) fn judge_disk(&mut self, judge: &proto::JudgeDisk) -> Effect {
+    pub(super) fn set_disk_slow(&mut self, judge: &proto::JudgeDisk) -> Effect {
         let id = DeviceId(judge.device_id);
         let object = format!("device {id}");
         validate::text(&object, "reason", &judge.why)?;
         let slow = Some(judge.why.clone()).filter(|why| !why.is_empty());
         match self.devices.get(id) {
-            None => return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id")),
+            None => return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id")),
             Some(device) if device.slow == slow => {}
             Some(_) => self.devices.update(id, |device| device.slow = slow),
         }
         done(id.get())
     }
 
-    pub(super) fn judge_disk_deed(judge: &proto::JudgeDisk) -> Deed {
+    pub(super) fn disk_slow_event(judge: &proto::JudgeDisk) -> AuditEvent {
         let object = format!("device {}", judge.device_id);
         match judge.why.as_str() {
-            "" => Deed::new(
+            "" => AuditEvent::new(
                 "device.well",
                 object,
                 "is no longer marked slow: it is as fast as its peers again, or has been idle for a long time",
             ),
-            why => Deed::new("device.slow", object, format!("slow: {why}")).severe(Severity::Warning),
+            why => AuditEvent::new("device.slow", object, format!("slow: {why}")).with_severity(Severity::Warning),
         }
     }
 
@@ -258,19 +259,19 @@ impl State {
         let id = DeviceId(remove.device_id);
         let object = format!("device {id}");
         if !self.devices.contains(id) {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
         }
-        self.not_recovering(&object)?;
-        self.drains_can_do_without(id)?;
+        self.check_not_recovering(&object)?;
+        self.check_not_drain_target(id)?;
         if !self.leave_pool(id) {
-            return Err(self.holds_copies(id));
+            return Err(self.still_holds_replicas(id));
         }
         self.devices.remove(id);
         done(id.get())
     }
 
-    pub(super) fn remove_device_deed(remove: &proto::RemoveDevice) -> Deed {
-        Deed::new("device.remove", format!("device {}", remove.device_id), "removed")
+    pub(super) fn remove_device_event(remove: &proto::RemoveDevice) -> AuditEvent {
+        AuditEvent::new("device.remove", format!("device {}", remove.device_id), "removed")
     }
 
     /// Assigns a device without replicas to a pool, where it receives replicas like any new device.
@@ -278,7 +279,7 @@ impl State {
         let id = DeviceId(assign.device_id);
         let object = format!("device {id}");
         let Some(device) = self.devices.get(id) else {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
         };
         let (before, domain) = (device.pool, self.sds.get(device.sds).map(|sds| sds.domain));
         let pool = self.named_pool(&assign.pool)?;
@@ -289,46 +290,50 @@ impl State {
             ));
         }
         let sds = self.sds.get(device.sds).and_then(|sds| Some((&sds.name, sds.registration.as_ref()?)));
-        if let Some((sds, _)) = sds.filter(|(_, process)| pool.has_doubled() && process.ignores_doubling()) {
-            return Err(double::does_not_follow(format!("sds {sds}"), pool));
+        if let Some((sds, _)) = sds.filter(|(_, process)| pool.is_split() && process.lacks_split_support()) {
+            return Err(double::lacks_split_support(format!("sds {sds}"), pool));
         }
-        if let Some((sds, _)) = sds.filter(|(_, process)| self.is_layered(pool.id) && process.ignores_layers()) {
-            return Err(cut::does_not_follow_layers(sds, pool));
+        if let Some((sds, _)) = sds.filter(|(_, process)| self.is_layered(pool.id) && process.lacks_layer_support()) {
+            return Err(cut::lacks_layer_support(sds, pool));
         }
         let pool = pool.id;
         if before == Some(pool) {
             return if assign.if_not_exists {
                 done(id.get())
             } else {
-                Err(Refusal::new(ErrorCode::AlreadyExists, object, format!("it is already in pool {}", assign.pool)))
+                Err(CommandRejection::new(
+                    ErrorCode::AlreadyExists,
+                    object,
+                    format!("it is already in pool {}", assign.pool),
+                ))
             };
         }
-        self.drains_can_do_without(id)?;
+        self.check_not_drain_target(id)?;
         if !self.leave_pool(id) {
-            return Err(self.holds_copies(id));
+            return Err(self.still_holds_replicas(id));
         }
         // A drain applied only to the old pool and ends here. Protected maintenance covers the whole server and
         // continues.
         self.devices.update(id, |device| {
             device.pool = Some(pool);
-            device.draining = device.draining.filter(|_| device.lent);
-            device.owed = false;
+            device.draining = device.draining.filter(|_| device.drain_is_temporary);
+            device.needs_refill = false;
         });
-        self.leave_alone_no_more(pool);
+        self.resume_auto_rebalance(pool);
         self.place_pool(pool);
         done(id.get())
     }
 
-    pub(super) fn assign_device_deed(assign: &proto::AssignDevice) -> Deed {
+    pub(super) fn assign_device_event(assign: &proto::AssignDevice) -> AuditEvent {
         let what = format!("assigned to pool {}", assign.pool);
-        Deed::new("device.assign", format!("device {}", assign.device_id), what)
+        AuditEvent::new("device.assign", format!("device {}", assign.device_id), what)
     }
 
     /// Rejects the operation during a recovery, when it is not yet known which device has the newest replica (S19).
-    pub(super) fn not_recovering(&self, object: &str) -> Result<(), Refusal> {
+    pub(super) fn check_not_recovering(&self, object: &str) -> Result<(), CommandRejection> {
         if self.is_recovering() {
             let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         Ok(())
     }
@@ -350,7 +355,7 @@ impl State {
     }
 
     /// Returns the error for a device that cannot be removed because it holds replicas.
-    fn holds_copies(&self, id: DeviceId) -> Refusal {
+    fn still_holds_replicas(&self, id: DeviceId) -> CommandRejection {
         let mut groups = self.pgs.values().filter(|pg| pg.replicas.contains(&id));
         let first = groups.next().map_or_else(String::new, |pg| pg.id.to_string());
         let pool = self.devices.get(id).and_then(|device| self.pools.get(device.pool?));
@@ -363,7 +368,7 @@ impl State {
             "{what}; move them away with `pflex device drain {id}` (those on a device that is down are rebuilt \
                  elsewhere after rebuild.delay_ms)"
         );
-        Refusal::new(ErrorCode::InUse, format!("device {id}"), what)
+        CommandRejection::new(ErrorCode::InUse, format!("device {id}"), what)
     }
 }
 
@@ -374,22 +379,22 @@ fn check_known(
     incarnation: Incarnation,
     same_process: bool,
     raw: &proto::OpenedDevice,
-) -> Result<(), Refusal> {
+) -> Result<(), CommandRejection> {
     let object = format!("device {} ({})", device.id, raw.path);
     if device.sds != sds {
         let what = format!("it belongs to server {}; remove it there first", device.sds);
-        return Err(Refusal::new(ErrorCode::Precondition, object, what));
+        return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
     }
     if raw.device_id != 0 && raw.device_id != device.id.get() {
         let what =
             format!("its superblock says device {}, but this cluster knows it as device {}", raw.device_id, device.id);
-        return Err(Refusal::new(ErrorCode::Precondition, object, what));
+        return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
     }
     // S2: another process has opened the device since, or this process did not raise the incarnation that it found.
     if incarnation < device.incarnation || (incarnation == device.incarnation && !same_process) {
         let what =
             format!("incarnation {incarnation} is not newer than the registered incarnation {}", device.incarnation);
-        return Err(Refusal::new(ErrorCode::Stale, object, what));
+        return Err(CommandRejection::new(ErrorCode::Stale, object, what));
     }
     Ok(())
 }

@@ -17,49 +17,49 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{PgId, PgIndex, PoolId, SdcId};
 
-use super::{Effect, Refusal, audit::Deed, done, validate};
+use super::{CommandRejection, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
         limits::MAX_PGS_PER_POOL,
-        model::{GroupReports, Pg, Pool, Registration},
+        model::{Pg, PgReports, Pool, Registration},
     },
 };
 
 /// Maximum number of names listed in an error message.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 impl State {
     /// Splits the PGs of a pool. Requesting the current PG count is a no-op, so the command is idempotent.
-    pub(super) fn double_groups(&mut self, double: &proto::DoubleGroups) -> Effect {
+    pub(super) fn split_pgs(&mut self, double: &proto::DoubleGroups) -> Effect {
         let pool = self.named_pool(&double.pool)?;
         let (id, count, object) = (pool.id, pool.pg_count, format!("pool {}", pool.name));
         if double.pg_count == count {
             return done(id.get());
         }
-        may_become(&object, count, double.pg_count)?;
-        self.not_recovering(&object)?;
+        check_new_pg_count(&object, count, double.pg_count)?;
+        self.check_not_recovering(&object)?;
         if let Some((index, freeze)) = pool.frozen.first_key_value() {
             let what = format!(
                 "placement group {id}.{index} is frozen for a forced promotion of its replica on device {}; \
                      finish the promotion, or cancel it with `pflex pg unfreeze`",
                 freeze.device
             );
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.all_follow(id)?;
-        self.double(id);
+        self.check_split_support(id)?;
+        self.split_pool_once(id);
         done(id.get())
     }
 
-    pub(super) fn double_groups_deed(&self, double: &proto::DoubleGroups) -> Deed {
-        let what = self.doubled_words().unwrap_or_default();
-        Deed::new("pool.double", format!("pool {}", double.pool), what)
+    pub(super) fn split_pgs_event(&self, double: &proto::DoubleGroups) -> AuditEvent {
+        let what = self.describe_pg_splits().unwrap_or_default();
+        AuditEvent::new("pool.double", format!("pool {}", double.pool), what)
     }
 
     /// Doubles the PG count of a pool.
-    pub(in crate::state) fn double(&mut self, id: PoolId) {
+    pub(in crate::state) fn split_pool_once(&mut self, id: PoolId) {
         let Some(count) = self.pools.get(id).map(|pool| pool.pg_count) else { return };
         self.pools.update(id, |pool| pool.pg_count = count * 2);
         let wholes: Vec<Pg> = self.pgs_of(id).cloned().collect();
@@ -70,16 +70,16 @@ impl State {
             self.pgs.put(Pg { id: other, ..half.clone() });
             self.pgs.put(half);
             // S19: the recovery reports of the parent apply to both children.
-            if let Some(reports) = self.group_reports.get(whole).cloned() {
-                self.group_reports.put(GroupReports { pg: other, ..reports });
+            if let Some(reports) = self.pg_reports.get(whole).cloned() {
+                self.pg_reports.put(PgReports { pg: other, ..reports });
             }
         }
     }
 
     /// Rejects a split while an SDS or SDC that uses the pool lacks split support.
-    pub(super) fn all_follow(&self, id: PoolId) -> Result<(), Refusal> {
+    pub(super) fn check_split_support(&self, id: PoolId) -> Result<(), CommandRejection> {
         let Some(pool) = self.pools.get(id) else { return Ok(()) };
-        let lags = |process: &Option<Registration>| process.as_ref().is_some_and(Registration::ignores_doubling);
+        let lags = |process: &Option<Registration>| process.as_ref().is_some_and(Registration::lacks_split_support);
         let servers: BTreeSet<_> =
             self.devices.values().filter(|device| device.pool == Some(id)).map(|device| device.sds).collect();
         let servers = servers.into_iter().filter_map(|sds| self.sds.get(sds)).filter(|sds| lags(&sds.registration));
@@ -98,14 +98,14 @@ impl State {
                  were upgraded before the MDMs",
             listed(&names)
         );
-        Err(Refusal::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
+        Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
     }
 
     /// Returns a pool that has been split and has a volume mapped to the SDC, if any.
-    pub(super) fn doubled_pool_of(&self, sdc: SdcId) -> Option<&Pool> {
+    pub(super) fn split_pool_used_by(&self, sdc: SdcId) -> Option<&Pool> {
         let mapped = self.mappings.values().filter(|mapping| mapping.sdc == sdc);
         let pools = mapped.filter_map(|mapping| self.pools.get(self.pool_of(mapping.volume)?));
-        pools.into_iter().find(|pool| pool.has_doubled())
+        pools.into_iter().find(|pool| pool.is_split())
     }
 
     pub(in crate::state) fn pool_of(&self, volume: pflex_proto::ids::VolumeId) -> Option<PoolId> {
@@ -114,48 +114,53 @@ impl State {
 
     /// Rejects a device whose store has more PGs than its pool. This is allowed during a recovery, when device reports
     /// can still raise the pool's PG count.
-    pub(super) fn is_sorted_by_now(&self, object: &str, pool: &Pool, pg_count: u32) -> Result<(), Refusal> {
+    pub(super) fn check_store_pg_count(
+        &self,
+        object: &str,
+        pool: &Pool,
+        pg_count: u32,
+    ) -> Result<(), CommandRejection> {
         if pg_count <= pool.pg_count || self.is_recovering() {
             return Ok(());
         }
-        Err(sorted_too_finely(object, pool, pg_count))
+        Err(store_has_more_pgs(object, pool, pg_count))
     }
 }
 
 /// Lists the first few names and counts the rest.
 pub(super) fn listed(names: &[String]) -> String {
-    let first = names.iter().take(LISTED).map(String::as_str).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(LISTED) {
+    let first = names.iter().take(MAX_LISTED).map(String::as_str).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_LISTED) {
         0 => first,
         more => format!("{first} and {more} more"),
     }
 }
 
 /// Returns the error for a device whose store has more PGs than its pool. Only a restore can lower a PG count.
-pub(super) fn sorted_too_finely(object: &str, pool: &Pool, pg_count: u32) -> Refusal {
+pub(super) fn store_has_more_pgs(object: &str, pool: &Pool, pg_count: u32) -> CommandRejection {
     let what = format!(
         "its store has {pg_count} placement groups, but pool {} has {}: the pool was split after the backup, \
              and the recovery ended without this device; remove the device, and add it again empty",
         pool.name, pool.pg_count
     );
-    Refusal::new(ErrorCode::Precondition, object, what)
+    CommandRejection::new(ErrorCode::Precondition, object, what)
 }
 
 /// Returns the error for a process without split support, which would look for chunks in the wrong PGs.
-pub(super) fn does_not_follow(object: impl Into<String>, pool: &Pool) -> Refusal {
+pub(super) fn lacks_split_support(object: impl Into<String>, pool: &Pool) -> CommandRejection {
     let what = format!(
         "its release does not support split placement groups, and pool {} was split from {} to {}; upgrade it \
              first",
         pool.name, pool.first_pg_count, pool.pg_count
     );
-    Refusal::new(ErrorCode::Precondition, object, what)
+    CommandRejection::new(ErrorCode::Precondition, object, what)
 }
 
 /// Checks that a pool with `count` PGs can be split into `asked` PGs.
-fn may_become(object: &str, count: u32, asked: u32) -> Result<(), Refusal> {
+fn check_new_pg_count(object: &str, count: u32, asked: u32) -> Result<(), CommandRejection> {
     if asked > MAX_PGS_PER_POOL {
         let what = format!("{asked} placement groups exceed the maximum of {MAX_PGS_PER_POOL} (it has {count})");
-        return Err(Refusal::new(ErrorCode::Limit, object, what));
+        return Err(CommandRejection::new(ErrorCode::Limit, object, what));
     }
     let twice = count.saturating_mul(2);
     if asked == twice {

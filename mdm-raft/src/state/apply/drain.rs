@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_common::size::format_size;
 use pflex_proto::ids::{DeviceId, PgId, PoolId};
 
-use super::{Context, Effect, Refusal, audit::Deed, done, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     placement::{self, Candidate},
@@ -23,16 +23,17 @@ use crate::{
 };
 
 /// Maximum number of PGs listed in an error message.
-const NAMED: usize = 10;
+const MAX_LISTED_PGS: usize = 10;
 
 impl State {
     pub(super) fn drain(&mut self, context: Context, drain: &proto::Drain) -> Effect {
-        let (object, devices) = self.to_be_drained(drain)?;
-        let refuse = |what: &str| Err(Refusal::new(ErrorCode::Precondition, object.clone(), what));
+        let (object, devices) = self.devices_to_drain(drain)?;
+        let refuse = |what: &str| Err(CommandRejection::new(ErrorCode::Precondition, object.clone(), what));
         let pools: BTreeSet<PoolId> =
             devices.iter().filter_map(|id| self.devices.get(*id).and_then(|device| device.pool)).collect();
         if drain.cancel {
-            let own: BTreeSet<DeviceId> = devices.iter().copied().filter(|id| self.is_drained_for_good(*id)).collect();
+            let own: BTreeSet<DeviceId> =
+                devices.iter().copied().filter(|id| self.is_draining_permanently(*id)).collect();
             if own.is_empty() {
                 let lent = devices.iter().any(|id| self.is_draining(*id));
                 return refuse(match lent {
@@ -46,9 +47,9 @@ impl State {
             for id in own {
                 // A device in protected maintenance keeps draining until the maintenance ends.
                 let lent = self.devices.get(id).and_then(|device| self.sds.get(device.sds)?.protected);
-                self.devices.update(id, |device| (device.draining, device.lent) = (lent, lent.is_some()));
+                self.devices.update(id, |device| (device.draining, device.drain_is_temporary) = (lent, lent.is_some()));
             }
-            self.call_off(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
+            self.cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
         } else {
             if self.is_recovering() {
                 return refuse("the cluster is recovering from a backup; try again after `pflex cluster end-recovery`");
@@ -56,25 +57,25 @@ impl State {
             if devices.is_empty() {
                 return refuse("it has no devices to drain");
             }
-            if let Err(why) = self.can_do_without(&devices, &drain.used, Self::candidates_in_the_end) {
+            if let Err(why) = self.check_can_evacuate(&devices, &drain.used, Self::candidates_after_maintenance) {
                 return refuse(&why);
             }
             let since = Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms };
             for id in &devices {
-                if !self.is_drained_for_good(*id) {
+                if !self.is_draining_permanently(*id) {
                     self.devices.update(*id, |device| {
-                        (device.draining, device.lent, device.owed) = (Some(since), false, false);
+                        (device.draining, device.drain_is_temporary, device.needs_refill) = (Some(since), false, false);
                     });
                 }
             }
-            self.nothing_comes_to(&devices);
+            self.cancel_moves_to(&devices);
         }
         // Pools that hold no data yet are placed again, without the drained devices or, after a cancel, with them.
         pools.into_iter().for_each(|pool| self.place_pool(pool));
         done(0_u64)
     }
 
-    pub(super) fn drain_deed(drain: &proto::Drain) -> Deed {
+    pub(super) fn drain_event(drain: &proto::Drain) -> AuditEvent {
         let (kind, object) = match drain.sds.as_str() {
             "" => ("device.drain", format!("device {}", drain.device_id)),
             name => ("sds.drain", format!("sds {name}")),
@@ -83,24 +84,24 @@ impl State {
             false => "is draining: its replicas move to other devices, and it receives no new ones",
             true => "is no longer draining: replicas that have not moved stay",
         };
-        Deed::new(kind, object, what)
+        AuditEvent::new(kind, object, what)
     }
 
     /// Returns whether a device is draining permanently, as opposed to for a protected maintenance of its server.
-    fn is_drained_for_good(&self, id: DeviceId) -> bool {
-        self.devices.get(id).is_some_and(|device| device.draining.is_some() && !device.lent)
+    fn is_draining_permanently(&self, id: DeviceId) -> bool {
+        self.devices.get(id).is_some_and(|device| device.draining.is_some() && !device.drain_is_temporary)
     }
 
     /// Cancels all replica moves that target these devices.
-    pub(super) fn nothing_comes_to(&mut self, devices: &BTreeSet<DeviceId>) {
-        let comes = |pg: &&Pg| pg.newcomer().is_some_and(|device| devices.contains(&device));
+    pub(super) fn cancel_moves_to(&mut self, devices: &BTreeSet<DeviceId>) {
+        let comes = |pg: &&Pg| pg.move_target().is_some_and(|device| devices.contains(&device));
         let comes: Vec<PgId> = self.pgs.values().filter(comes).map(|pg| pg.id).collect();
-        comes.into_iter().for_each(|pg| self.call_off_one(pg));
+        comes.into_iter().for_each(|pg| self.cancel_replica_move(pg));
     }
 
     /// Checks that the remaining `candidates` of each pool can take the replicas of `gone` and of all devices that are
     /// already draining. Stored bytes are checked only for pools listed in `used`.
-    pub(super) fn can_do_without(
+    pub(super) fn check_can_evacuate(
         &self,
         gone: &BTreeSet<DeviceId>,
         used: &[proto::PoolUse],
@@ -113,29 +114,29 @@ impl State {
             let emptied: BTreeSet<DeviceId> =
                 self.draining_in(pool).map(|device| device.id).chain(gone.clone()).collect();
             let rest = candidates(self, pool).into_iter().filter(|candidate| !emptied.contains(&candidate.device));
-            self.can_take(pool, &emptied, &rest.collect::<Vec<_>>(), used.get(&pool).copied())
+            self.check_pool_can_absorb(pool, &emptied, &rest.collect::<Vec<_>>(), used.get(&pool).copied())
         })
     }
 
     /// Rejects removing an empty device from its pool if a drain in progress needs it as a target.
-    pub(super) fn drains_can_do_without(&self, id: DeviceId) -> Result<(), Refusal> {
+    pub(super) fn check_not_drain_target(&self, id: DeviceId) -> Result<(), CommandRejection> {
         let Some(pool) = self.devices.get(id).and_then(|device| device.pool) else { return Ok(()) };
-        let candidates = self.candidates_in_the_end(pool);
+        let candidates = self.candidates_after_maintenance(pool);
         // A device with replicas is rejected by the caller, and a device that is no candidate is no drain target
         // anyway.
-        if self.copies_on(id) > 0 || !candidates.iter().any(|candidate| candidate.device == id) {
+        if self.replicas_on(id) > 0 || !candidates.iter().any(|candidate| candidate.device == id) {
             return Ok(());
         }
-        self.can_do_without(&BTreeSet::from([id]), &[], Self::candidates_in_the_end)
-            .map_err(|why| Refusal::new(ErrorCode::Precondition, format!("device {id}"), why))
+        self.check_can_evacuate(&BTreeSet::from([id]), &[], Self::candidates_after_maintenance)
+            .map_err(|why| CommandRejection::new(ErrorCode::Precondition, format!("device {id}"), why))
     }
 
-    fn to_be_drained(&self, drain: &proto::Drain) -> Result<(String, BTreeSet<DeviceId>), Refusal> {
+    fn devices_to_drain(&self, drain: &proto::Drain) -> Result<(String, BTreeSet<DeviceId>), CommandRejection> {
         if drain.sds.is_empty() {
             let id = DeviceId(drain.device_id);
             let object = format!("device {id}");
             if !self.devices.contains(id) {
-                return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
+                return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
             }
             return Ok((object, BTreeSet::from([id])));
         }
@@ -150,7 +151,7 @@ impl State {
     }
 
     /// Checks that the `rest` of a pool's devices can take all replicas of the `emptied` ones.
-    fn can_take(
+    fn check_pool_can_absorb(
         &self,
         pool: PoolId,
         emptied: &BTreeSet<DeviceId>,
@@ -161,12 +162,12 @@ impl State {
         let held: Vec<PgId> =
             self.pgs_of(pool).filter(|pg| pg.replicas.iter().any(|id| emptied.contains(id))).map(|pg| pg.id).collect();
         let Some(first) = held.first() else { return Ok(()) };
-        let before = self.draining_in(pool).any(|device| self.copies_on(device.id) > 0);
+        let before = self.draining_in(pool).any(|device| self.replicas_on(device.id) > 0);
         let or_elsewhere = if before { " or on devices that are already draining" } else { "" };
         let (domains, copies) = (placement::fault_domains(rest), row.copies as usize);
         if domains < copies {
-            let named = held.iter().take(NAMED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            let more = match held.len().saturating_sub(NAMED) {
+            let named = held.iter().take(MAX_LISTED_PGS).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            let more = match held.len().saturating_sub(MAX_LISTED_PGS) {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
@@ -201,25 +202,26 @@ impl State {
     }
 
     /// Cancels replica moves whose source device matches `of`. The targets drop the data copied so far.
-    pub(super) fn call_off(&mut self, of: impl Fn(&Self, DeviceId) -> bool) {
+    pub(super) fn cancel_moves_from(&mut self, of: impl Fn(&Self, DeviceId) -> bool) {
         let ends = |pg: &&Pg| pg.leaving.is_some_and(|device| of(self, device));
         let moving: Vec<PgId> = self.pgs.values().filter(ends).map(|pg| pg.id).collect();
-        moving.into_iter().for_each(|pg| self.call_off_one(pg));
+        moving.into_iter().for_each(|pg| self.cancel_replica_move(pg));
     }
 
     /// Cancels a PG's replica move if its target is down. Until activation the target had to stay, because it could
     /// still have been chosen as primary (S11).
-    pub(super) fn call_off_to_lost(&mut self, id: PgId) {
+    pub(super) fn cancel_move_if_target_down(&mut self, id: PgId) {
         let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
-        let lost = self.pgs.get(id).and_then(Pg::newcomer).is_some_and(|newcomer| !is_there(newcomer));
+        let lost = self.pgs.get(id).and_then(Pg::move_target).is_some_and(|move_target| !is_there(move_target));
         if lost {
-            self.call_off_one(id);
+            self.cancel_replica_move(id);
         }
     }
 
-    fn call_off_one(&mut self, id: PgId) {
+    fn cancel_replica_move(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id) else { return };
-        let (homes, in_sync, primary) = (pg.called_off(), pg.config.in_sync.clone(), pg.config.primary);
-        self.open_epoch_on(id, homes, in_sync, primary);
+        let (assignment, in_sync, primary) =
+            (pg.assignment_after_cancel(), pg.config.in_sync.clone(), pg.config.primary);
+        self.open_epoch_with_assignment(id, assignment, in_sync, primary);
     }
 }

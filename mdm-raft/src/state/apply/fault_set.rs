@@ -2,7 +2,7 @@
 
 use pflex_proto::ids::{DomainId, FaultSetId};
 
-use super::{Effect, Refusal, audit::Deed, created, done, topology::in_use, validate};
+use super::{CommandRejection, Effect, audit::AuditEvent, created, done, topology::in_use, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{State, limits::MAX_FAULT_SETS, model::FaultSet},
@@ -23,28 +23,28 @@ impl State {
         created(id.get(), false)
     }
 
-    pub(super) fn create_fault_set_deed(create: &proto::CreateFaultSet) -> Deed {
-        Deed::new("fault-set.create", format!("fault-set {}", create.name), "created")
+    pub(super) fn create_fault_set_event(create: &proto::CreateFaultSet) -> AuditEvent {
+        AuditEvent::new("fault-set.create", format!("fault-set {}", create.name), "created")
     }
 
     /// Returns the fault set with this name in `domain`, creating it if necessary.
-    pub(super) fn fault_set_or_new(&mut self, domain: DomainId, name: &str) -> Result<FaultSetId, Refusal> {
+    pub(super) fn fault_set_or_new(&mut self, domain: DomainId, name: &str) -> Result<FaultSetId, CommandRejection> {
         let name = validate::name("fault-set", name)?;
         match self.fault_set_by_name(&name) {
             Some(set) if set.domain == domain => Ok(set.id),
             Some(_) => {
                 let what = "it is in a different protection domain than the server";
-                Err(Refusal::new(ErrorCode::Invalid, format!("fault-set {name}"), what))
+                Err(CommandRejection::new(ErrorCode::Invalid, format!("fault-set {name}"), what))
             }
             None => self.new_fault_set(domain, name),
         }
     }
 
-    fn new_fault_set(&mut self, domain: DomainId, name: String) -> Result<FaultSetId, Refusal> {
+    fn new_fault_set(&mut self, domain: DomainId, name: String) -> Result<FaultSetId, CommandRejection> {
         if self.fault_sets.len() >= MAX_FAULT_SETS {
             return Err(validate::limit(format!("fault-set {name}"), MAX_FAULT_SETS, "fault sets"));
         }
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.fault_set = counters.fault_set.next();
             counters.fault_set
         });

@@ -3,65 +3,70 @@
 
 use pflex_proto::ids::{ByteCount, DeviceId};
 
-use super::{Effect, audit::Deed, done, validate};
+use super::{Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::proto,
     state::{
         State,
         limits::MAX_BATCH,
-        model::{Filling, Fullness, NoPlace, Pool, Severity},
+        model::{Fullness, FullnessWarning, PlacementProblem, Pool, Severity},
     },
 };
 
-const ROOM: &str = "pool.room";
-const PLACES: &str = "pool.places";
+const FULLNESS_KIND: &str = "pool.room";
+const PLACEMENT_KIND: &str = "pool.places";
 
 impl State {
     /// Stores the reported status of each pool. Skips pools that have since been deleted.
-    pub(super) fn judge_room(&mut self, judge: &proto::JudgeRoom) -> Effect {
+    pub(super) fn record_pool_fullness(&mut self, judge: &proto::JudgeRoom) -> Effect {
         if judge.pools.len().max(judge.places.len()) > MAX_BATCH {
             return Err(validate::limit("pools", MAX_BATCH, "pools in one command"));
         }
         for room in &judge.pools {
-            let filling = Fullness::of(room.stage).map(|stage| Filling {
+            let filling = Fullness::from_code(room.stage).map(|stage| FullnessWarning {
                 stage,
                 percent: room.percent,
                 device: DeviceId(room.device_id),
                 writable: ByteCount(room.writable_bytes),
             });
-            if self.pools.get(room.pool_id.into()).is_some_and(|pool| pool.filling != filling) {
-                self.pools.update(room.pool_id.into(), |pool| pool.filling = filling);
+            if self.pools.get(room.pool_id.into()).is_some_and(|pool| pool.fullness != filling) {
+                self.pools.update(room.pool_id.into(), |pool| pool.fullness = filling);
             }
         }
-        for places in &judge.places {
-            let (id, no_place) = (places.pool_id.into(), NoPlace::of(places.no_place));
-            if self.pools.get(id).is_some_and(|pool| pool.no_place != no_place) {
-                self.pools.update(id, |pool| pool.no_place = no_place);
+        for replica_targets in &judge.places {
+            let (id, no_place) =
+                (replica_targets.pool_id.into(), PlacementProblem::from_code(replica_targets.no_place));
+            if self.pools.get(id).is_some_and(|pool| pool.placement_problem != no_place) {
+                self.pools.update(id, |pool| pool.placement_problem = no_place);
             }
         }
         done(0_u64)
     }
 
     /// Builds the audit event, with one part for each change of a pool's fullness level or placement problem.
-    pub(super) fn judge_room_deed(&self, judge: &proto::JudgeRoom) -> Option<Deed> {
-        let places = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
-            let (before, pool) = (before.and_then(|pool| pool.no_place), now?);
+    pub(super) fn pool_fullness_event(&self, judge: &proto::JudgeRoom) -> Option<AuditEvent> {
+        let replica_targets = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
+            let (before, pool) = (before.and_then(|pool| pool.placement_problem), now?);
             let object = format!("pool {}", pool.name);
-            let copies = judge.places.iter().find(|places| places.pool_id == pool.id.get()).map_or(0, |row| row.copies);
-            let deed = match pool.no_place {
-                None => Deed::new(PLACES, object, "no replicas are missing any more"),
+            let copies = judge
+                .places
+                .iter()
+                .find(|replica_targets| replica_targets.pool_id == pool.id.get())
+                .map_or(0, |row| row.copies);
+            let audit_event = match pool.placement_problem {
+                None => AuditEvent::new(PLACEMENT_KIND, object, "no replicas are missing any more"),
                 Some(no_place) => {
                     let copies = if copies == 1 { "1 replica".to_owned() } else { format!("{copies} replicas") };
-                    let what = format!("the rebuild of {copies} is blocked: {}", no_place.words());
-                    Deed::new(PLACES, object, what).severe(Severity::Warning)
+                    let what = format!("the rebuild of {copies} is blocked: {}", no_place.describe());
+                    AuditEvent::new(PLACEMENT_KIND, object, what).with_severity(Severity::Warning)
                 }
             };
-            (before != pool.no_place).then_some(deed)
+            (before != pool.placement_problem).then_some(audit_event)
         };
-        let deed = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
-            let (before, pool) = (before.and_then(|pool| pool.filling), now?);
+        let audit_event = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
+            let (before, pool) = (before.and_then(|pool| pool.fullness), now?);
             let object = format!("pool {}", pool.name);
-            let (what, severity) = match pool.filling {
+            let (what, severity) = match pool.fullness {
                 None => ("it has enough free space again".to_owned(), Severity::Info),
                 Some(filling) => {
                     let less = before.is_some_and(|before| before.stage > filling.stage);
@@ -70,15 +75,16 @@ impl State {
                         Fullness::Full => Severity::Critical,
                         Fullness::Filling | Fullness::NearlyFull => Severity::Warning,
                     };
-                    (filling.words(), severity)
+                    (filling.describe(), severity)
                 }
             };
-            let stage = |filling: Option<Filling>| filling.map(|filling| filling.stage);
-            (stage(before) != stage(pool.filling)).then(|| Deed::new(ROOM, object, what).severe(severity))
+            let stage = |filling: Option<FullnessWarning>| filling.map(|filling| filling.stage);
+            (stage(before) != stage(pool.fullness))
+                .then(|| AuditEvent::new(FULLNESS_KIND, object, what).with_severity(severity))
         };
-        let mut deeds: Vec<Deed> = self.pools.changes().filter_map(deed).collect();
-        deeds.extend(self.pools.changes().filter_map(places));
-        let kind = deeds.first()?.kind;
-        if deeds.len() > 1 { Some(Deed::of_several(kind, deeds)) } else { deeds.pop() }
+        let mut audit_events: Vec<AuditEvent> = self.pools.changes().filter_map(audit_event).collect();
+        audit_events.extend(self.pools.changes().filter_map(replica_targets));
+        let kind = audit_events.first()?.kind;
+        if audit_events.len() > 1 { Some(AuditEvent::merged(kind, audit_events)) } else { audit_events.pop() }
     }
 }

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{DeviceId, LogTime, SdsId};
 
 use super::{
-    Context, Effect, Refusal,
-    audit::{Deed, labels::kind_word},
+    CommandRejection, Context, Effect,
+    audit::{AuditEvent, labels::kind_label},
     done, validate,
 };
 use crate::{
@@ -19,31 +19,31 @@ use crate::{
         State,
         limits::{MAX_BATCH, MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_METRICS_PER_SAMPLE},
         model::{
-            ClusterMetrics, Component, Device, Health, HeartbeatLog, Heartbeats, Kind, Losses, Pg, Setting, Severity,
-            Status, clock_words,
+            ClusterMetrics, Component, Device, FailureHistory, Health, HeartbeatLog, Heartbeats, Kind, Pg, Setting,
+            Severity, Status, describe_clock_skew,
         },
     },
 };
 
-const CLOCK: &str = "component.clock";
+const CLOCK_KIND: &str = "component.clock";
 
 impl State {
     /// Records one status transition. Rejects an unregistered component.
     pub(super) fn set_status(&mut self, context: Context, command: &proto::SetComponentStatus) -> Effect {
-        let (component, status, why) = checked(command)?;
+        let (component, status, why) = parse_status(command)?;
         if !self.is_registered(component) {
             let object = format!("{} {}", component.kind, component.id);
-            return Err(Refusal::new(ErrorCode::NotFound, object, "it is not registered"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, "it is not registered"));
         }
-        self.note_status(context, component, status, why);
+        self.record_status(context, component, status, why);
         done(component.id)
     }
 
-    pub(super) fn set_status_deed(&self, set: &proto::SetComponentStatus) -> Deed {
-        let object = format!("{} {}", kind_word(set.kind()), self.component_name(set.kind(), set.id));
+    pub(super) fn set_status_event(&self, set: &proto::SetComponentStatus) -> AuditEvent {
+        let object = format!("{} {}", kind_label(set.kind()), self.component_name(set.kind(), set.id));
         let severity = if set.status() == proto::Status::Active { Severity::Info } else { Severity::Warning };
         let status = set.status().as_str_name().trim_start_matches("STATUS_").to_lowercase();
-        Deed::new("component.status", object, format!("is {status}: {}", set.why)).severe(severity)
+        AuditEvent::new("component.status", object, format!("is {status}: {}", set.why)).with_severity(severity)
     }
 
     /// Records all status transitions from one health scan.
@@ -51,20 +51,20 @@ impl State {
         if command.entries.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "transitions in one command"));
         }
-        let entries = command.entries.iter().map(checked).collect::<Result<Vec<_>, _>>()?;
+        let entries = command.entries.iter().map(parse_status).collect::<Result<Vec<_>, _>>()?;
         for (component, status, why) in entries {
             let lost = component.kind == Kind::Sds && self.sds.get(component.id.into()).is_some_and(|sds| !sds.alive);
             if self.is_registered(component) && !lost {
-                self.note_status(context, component, status, why);
+                self.record_status(context, component, status, why);
             }
         }
         done(0_u64)
     }
 
     /// Builds one audit event for all components whose status changed in one scan.
-    pub(super) fn set_statuses_deed(&self, set: &proto::SetStatuses) -> Deed {
+    pub(super) fn set_statuses_event(&self, set: &proto::SetStatuses) -> AuditEvent {
         let label = |entry: &proto::SetComponentStatus| {
-            format!("{} {}", kind_word(entry.kind()), self.component_name(entry.kind(), entry.id))
+            format!("{} {}", kind_label(entry.kind()), self.component_name(entry.kind(), entry.id))
         };
         let says = |entry: &proto::SetComponentStatus| {
             format!("is {}: {}", entry.status().as_str_name().trim_start_matches("STATUS_").to_lowercase(), entry.why)
@@ -78,15 +78,15 @@ impl State {
                 self.health.changes().any(|(key, ..)| component.as_ref().is_ok_and(|component| *component == key))
             })
             .collect();
-        let deed = |entry: &&proto::SetComponentStatus| {
+        let audit_event = |entry: &&proto::SetComponentStatus| {
             let severity = if entry.status() == proto::Status::Active { Severity::Info } else { Severity::Warning };
-            Deed::new("component.status", label(entry), says(entry)).severe(severity)
+            AuditEvent::new("component.status", label(entry), says(entry)).with_severity(severity)
         };
-        let mut deeds: Vec<Deed> = changed.iter().map(deed).collect();
-        match deeds.len() {
-            1 => deeds.remove(0),
+        let mut audit_events: Vec<AuditEvent> = changed.iter().map(audit_event).collect();
+        match audit_events.len() {
+            1 => audit_events.remove(0),
             // Thousands of parts would make a large row, and each component's health row already has the reason.
-            _ => Deed { parts: Vec::new(), ..Deed::of_several("component.status", deeds) },
+            _ => AuditEvent { parts: Vec::new(), ..AuditEvent::merged("component.status", audit_events) },
         }
     }
 
@@ -99,18 +99,18 @@ impl State {
     }
 
     /// Records a status transition. Does nothing if the status is unchanged.
-    pub(super) fn note_status(&mut self, context: Context, component: Component, status: Status, why: String) {
+    pub(super) fn record_status(&mut self, context: Context, component: Component, status: Status, why: String) {
         // A server in maintenance is not flapping.
         let planned = component.kind == Kind::Sds && self.is_in_maintenance(component.id.into());
-        self.note_transition(context, component, (status, why), planned);
+        self.record_transition(context, component, (status, why), planned);
     }
 
     /// Records a planned shutdown, which does not count as a failure.
-    pub(super) fn note_planned_stop(&mut self, context: Context, component: Component, why: String) {
-        self.note_transition(context, component, (Status::Down, why), true);
+    pub(super) fn record_planned_stop(&mut self, context: Context, component: Component, why: String) {
+        self.record_transition(context, component, (Status::Down, why), true);
     }
 
-    fn note_transition(
+    fn record_transition(
         &mut self,
         context: Context,
         component: Component,
@@ -122,77 +122,83 @@ impl State {
             return;
         }
         let was_well = before.is_none_or(|health| health.status == Status::Active);
-        let mut losses = before.map(|health| health.losses.clone()).unwrap_or_default();
+        let mut failures = before.map(|health| health.failures.clone()).unwrap_or_default();
         if was_well && status != Status::Active && !planned {
-            losses.note(context.log_time);
+            failures.record(context.log_time);
         }
-        let before = before.cloned().unwrap_or_else(|| Health::well(component, context.log_time, context.revision));
+        let before = before.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
         let (since, revision) = (context.log_time, context.revision);
-        self.health.put(Health { status, since, why, revision, losses, ..before });
+        self.health.put(Health { status, since, why, revision, failures, ..before });
     }
 
     /// Records wall clocks that are skewed or back in tolerance. Skips components that were removed in the meantime.
-    pub(super) fn judge_clock(&mut self, context: Context, judge: &proto::JudgeClock) -> Effect {
+    pub(super) fn record_clock_skew(&mut self, context: Context, judge: &proto::JudgeClock) -> Effect {
         if judge.verdicts.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "clocks in one command"));
         }
         let verdict = |v: &proto::ClockVerdict| Ok((Component { kind: validate::kind(v.kind)?, id: v.id }, v.ahead_ms));
-        let verdicts = judge.verdicts.iter().map(verdict).collect::<Result<Vec<_>, Refusal>>()?;
+        let verdicts = judge.verdicts.iter().map(verdict).collect::<Result<Vec<_>, CommandRejection>>()?;
         for (component, ahead) in verdicts {
             let ahead = Some(ahead).filter(|ahead| *ahead != 0);
             let known = self.health.get(component);
             if !self.is_registered(component) || known.and_then(|health| health.clock_ahead_ms) == ahead {
                 continue;
             }
-            let health = known.cloned().unwrap_or_else(|| Health::well(component, context.log_time, context.revision));
+            let health =
+                known.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
             self.health.put(Health { clock_ahead_ms: ahead, ..health });
         }
         done(0_u64)
     }
 
     /// Builds one audit event for all changes in clock skew, or `None` if there were none.
-    pub(super) fn judge_clock_deed(&self) -> Option<Deed> {
-        let deed = |(component, before, now): (Component, Option<&Health>, Option<&Health>)| {
+    pub(super) fn clock_skew_event(&self) -> Option<AuditEvent> {
+        let audit_event = |(component, before, now): (Component, Option<&Health>, Option<&Health>)| {
             let (before, now) = (before.and_then(|health| health.clock_ahead_ms), now?.clock_ahead_ms);
             let object = self.component_label(component)?;
             let (what, severity) = match now {
-                Some(ahead) => (clock_words(ahead), Severity::Warning),
+                Some(ahead) => (describe_clock_skew(ahead), Severity::Warning),
                 None => ("its clock agrees with the leader's again".to_owned(), Severity::Info),
             };
-            (before != now).then(|| Deed::new(CLOCK, object, what).severe(severity))
+            (before != now).then(|| AuditEvent::new(CLOCK_KIND, object, what).with_severity(severity))
         };
-        let mut deeds: Vec<Deed> = self.health.changes().filter_map(deed).collect();
-        if deeds.len() > 1 { Some(Deed { parts: Vec::new(), ..Deed::of_several(CLOCK, deeds) }) } else { deeds.pop() }
+        let mut audit_events: Vec<AuditEvent> = self.health.changes().filter_map(audit_event).collect();
+        if audit_events.len() > 1 {
+            Some(AuditEvent { parts: Vec::new(), ..AuditEvent::merged(CLOCK_KIND, audit_events) })
+        } else {
+            audit_events.pop()
+        }
     }
 
     /// Records a failure of a single device while its SDS stayed up.
-    pub(super) fn note_device_loss(&mut self, context: Context, device: DeviceId) {
-        self.devices.update(device, |device| device.losses.note(context.log_time));
+    pub(super) fn record_device_failure(&mut self, context: Context, device: DeviceId) {
+        self.devices.update(device, |device| device.failures.record(context.log_time));
     }
 
     /// Returns the end of an SDS's readmission delay, or `None` if it may be readmitted now.
-    pub fn sds_kept_out(&self, id: SdsId, now: LogTime) -> Option<LogTime> {
+    pub fn sds_readmission_time(&self, id: SdsId, now: LogTime) -> Option<LogTime> {
         let health = self.health.get(Component { kind: Kind::Sds, id: id.get() })?;
-        let until = self.kept_out(&health.losses, now)?;
-        (!self.is_last_hope(|pg| pg.complete().iter().any(|member| member.sds == id))).then_some(until)
+        let until = self.readmission_time(&health.failures, now)?;
+        (!self.any_pg_lacks_live_replica(|pg| pg.complete_replicas().iter().any(|member| member.sds == id)))
+            .then_some(until)
     }
 
     /// Returns the end of a device's readmission delay, or `None` if it may be readmitted now.
-    pub fn device_kept_out(&self, id: DeviceId, now: LogTime) -> Option<LogTime> {
-        let until = self.kept_out(&self.devices.get(id)?.losses, now)?;
-        (!self.is_last_hope(|pg| pg.is_complete_on(id))).then_some(until)
+    pub fn device_readmission_time(&self, id: DeviceId, now: LogTime) -> Option<LogTime> {
+        let until = self.readmission_time(&self.devices.get(id)?.failures, now)?;
+        (!self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id))).then_some(until)
     }
 
-    fn kept_out(&self, losses: &Losses, now: LogTime) -> Option<LogTime> {
+    fn readmission_time(&self, losses: &FailureHistory, now: LogTime) -> Option<LogTime> {
         // A recovery needs every server, so there is no delay.
         if self.is_recovering() {
             return None;
         }
-        losses.kept_out_until(self.settings().get(Setting::ReadmissionMost)).filter(|until| now < *until)
+        losses.readmission_time(self.settings().get(Setting::ReadmissionMost)).filter(|until| now < *until)
     }
 
     /// Returns whether any placement group matching `wanted` has no live in-sync replica.
-    fn is_last_hope(&self, wanted: impl Fn(&Pg) -> bool) -> bool {
+    fn any_pg_lacks_live_replica(&self, wanted: impl Fn(&Pg) -> bool) -> bool {
         let lost = |pg: &Pg| !pg.config.in_sync.iter().any(|member| self.is_alive(member));
         self.pgs.values().any(|pg| wanted(pg) && lost(pg))
     }
@@ -246,7 +252,7 @@ impl State {
     }
 }
 
-fn checked(command: &proto::SetComponentStatus) -> Result<(Component, Status, String), Refusal> {
+fn parse_status(command: &proto::SetComponentStatus) -> Result<(Component, Status, String), CommandRejection> {
     let component = Component { kind: validate::kind(command.kind)?, id: command.id };
     let object = format!("{} {}", component.kind, component.id);
     let status = match proto::Status::try_from(command.status) {

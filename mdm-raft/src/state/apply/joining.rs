@@ -1,20 +1,20 @@
 //! The cluster's certificate authority (CA), and the single-use join tokens with which processes enter the cluster.
 
-use pflex_common::certificate::Part;
+use pflex_common::certificate::ProcessRole;
 use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 
-use super::{Context, Effect, Refusal, audit::Deed, created, done, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
         State,
-        joining::Joiner,
+        joining::JoinApplicant,
         limits::{
-            AUTHORITY_OVERLAP_MS, MAX_AUTHORITIES, MAX_BETWEEN_BYTES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS,
-            MAX_TEXT_BYTES,
+            CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES,
+            MAX_TRUSTED_CAS,
         },
-        model::{Authority, AuthorityKey, Generation, JoinToken, JoinTokenId, JoinUse, TokenHash},
+        model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
         rows::cluster::ConfigRow,
     },
 };
@@ -24,7 +24,11 @@ const FIRST_DOMAIN: &str = "default";
 
 impl State {
     /// Creates the administrator, CA and default domain of a cluster that is secured from bootstrap.
-    pub(super) fn found(&mut self, context: Context, founding: &proto::Founding) -> Result<(), Refusal> {
+    pub(super) fn bootstrap_secured(
+        &mut self,
+        context: Context,
+        founding: &proto::Founding,
+    ) -> Result<(), CommandRejection> {
         let missing = || validate::invalid("cluster", "a secured bootstrap needs a certificate authority");
         let create = proto::CreateUser {
             name: founding.user.clone(),
@@ -33,55 +37,55 @@ impl State {
         };
         // Validate first: a command must not be rejected after it has changed the state.
         let authority = founding.authority.as_ref().ok_or_else(missing)?;
-        self.is_next_authority(authority)?;
+        self.check_next_ca(authority)?;
         self.create_user(context, &create)?;
-        self.make_authority(context, authority)?;
+        self.create_ca(context, authority)?;
         self.create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
         Ok(())
     }
 
     /// Installs a new signing CA. Earlier CAs stay trusted, and the oldest is dropped when there are too many.
-    pub(super) fn make_authority(&mut self, context: Context, make: &proto::MakeAuthority) -> Effect {
-        self.is_next_authority(make)?;
-        self.may_forget_an_authority(context)?;
-        let generation = Generation(make.generation);
-        let (certificate, made_at_ms) = (make.certificate.clone(), context.wall_time_ms);
-        let before: Vec<Generation> = self.authorities.values().map(|authority| authority.generation).collect();
+    pub(super) fn create_ca(&mut self, context: Context, make: &proto::MakeAuthority) -> Effect {
+        self.check_next_ca(make)?;
+        self.check_oldest_ca_droppable(context)?;
+        let generation = CaGeneration(make.generation);
+        let (certificate, created_at_ms) = (make.certificate.clone(), context.wall_time_ms);
+        let before: Vec<CaGeneration> = self.authorities.values().map(|authority| authority.generation).collect();
         // Earlier CAs no longer sign, so delete their keys to limit what a copy of the state exposes.
         let keys = before.iter().filter(|old| self.authority_keys.contains(**old)).copied().collect::<Vec<_>>();
         keys.into_iter().for_each(|old| drop(self.authority_keys.remove(old)));
-        let too_many = (before.len() + 1).saturating_sub(MAX_AUTHORITIES);
+        let too_many = (before.len() + 1).saturating_sub(MAX_TRUSTED_CAS);
         before.into_iter().take(too_many).for_each(|old| drop(self.authorities.remove(old)));
-        let (between, since) = (make.between.clone(), context.log_time);
-        self.authorities.put(Authority { generation, certificate, between, made_at_ms, since });
-        self.authority_keys.put(AuthorityKey { generation, key: make.key.clone() });
+        let (cross_signed, since) = (make.between.clone(), context.log_time);
+        self.authorities.put(TrustedCa { generation, certificate, cross_signed, created_at_ms, since });
+        self.authority_keys.put(CaKey { generation, key: make.key.clone() });
         done(u64::from(make.generation))
     }
 
     /// Rejects a rotation that would drop the oldest CA while processes may still depend on its certificates.
-    fn may_forget_an_authority(&self, context: Context) -> Result<(), Refusal> {
-        let Some(newest) = self.authorities.values().next_back().filter(|_| self.authorities.len() >= MAX_AUTHORITIES)
+    fn check_oldest_ca_droppable(&self, context: Context) -> Result<(), CommandRejection> {
+        let Some(newest) = self.authorities.values().next_back().filter(|_| self.authorities.len() >= MAX_TRUSTED_CAS)
         else {
             return Ok(());
         };
-        match overlap_left(newest.since, context) {
+        match overlap_left_ms(newest.since, context) {
             0 => Ok(()),
             left => {
                 let what = format!(
-                    "the maximum of {MAX_AUTHORITIES} CAs are trusted, and processes may still depend on the \
+                    "the maximum of {MAX_TRUSTED_CAS} CAs are trusted, and processes may still depend on the \
                          oldest; try again in {}",
                     format_ms(left.next_multiple_of(60_000))
                 );
-                Err(Refusal::new(ErrorCode::Precondition, "authority", what))
+                Err(CommandRejection::new(ErrorCode::Precondition, "authority", what))
             }
         }
     }
 
-    fn is_next_authority(&self, make: &proto::MakeAuthority) -> Result<(), Refusal> {
+    fn check_next_ca(&self, make: &proto::MakeAuthority) -> Result<(), CommandRejection> {
         let newest = self.authorities.values().next_back().map_or(0, |authority| authority.generation.0);
         if newest.checked_add(1) != Some(make.generation) {
             let what = format!("another rotation ran at the same time: the signing CA is now number {newest}");
-            return Err(Refusal::new(ErrorCode::Stale, "authority", what));
+            return Err(CommandRejection::new(ErrorCode::Stale, "authority", what));
         }
         if make.certificate.is_empty()
             || make.key.is_empty()
@@ -92,45 +96,45 @@ impl State {
                 format!("the certificate and the key must each have 1 to {MAX_TEXT_BYTES} bytes"),
             ));
         }
-        if make.between.len() > MAX_BETWEEN_BYTES {
-            return Err(validate::limit("authority", MAX_BETWEEN_BYTES, "bytes of cross-signed certificates"));
+        if make.between.len() > MAX_CROSS_SIGNED_BYTES {
+            return Err(validate::limit("authority", MAX_CROSS_SIGNED_BYTES, "bytes of cross-signed certificates"));
         }
         Ok(())
     }
 
-    pub(super) fn make_authority_deed(make: &proto::MakeAuthority) -> Deed {
+    pub(super) fn create_ca_event(make: &proto::MakeAuthority) -> AuditEvent {
         let what = format!("certificate authority {} now signs the certificates of all processes", make.generation);
-        Deed::new("cluster.authority", "cluster", what)
+        AuditEvent::new("cluster.authority", "cluster", what)
     }
 
     /// Stops trusting a CA, which invalidates the certificates it issued. The signing CA cannot be dropped.
-    pub(super) fn drop_authority(&mut self, context: Context, drop: &proto::DropAuthority) -> Effect {
-        let (generation, object) = (Generation(drop.generation), format!("authority {}", drop.generation));
+    pub(super) fn drop_ca(&mut self, context: Context, drop: &proto::DropAuthority) -> Effect {
+        let (generation, object) = (CaGeneration(drop.generation), format!("authority {}", drop.generation));
         let newest = self.authorities.values().next_back().map(|newest| (newest.generation, newest.since));
         let Some((newest, since)) = newest.filter(|_| self.authorities.contains(generation)) else {
             let what = "no CA has this number; see `pflex cluster authority list`";
-            return Err(Refusal::new(ErrorCode::NotFound, object, what));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, what));
         };
         if newest == generation {
             let what = "it is the signing CA; run `pflex cluster authority rotate` first";
-            return Err(Refusal::new(ErrorCode::InUse, object, what));
+            return Err(CommandRejection::new(ErrorCode::InUse, object, what));
         }
-        let left = overlap_left(since, context);
+        let left = overlap_left_ms(since, context);
         if left > 0 && !drop.force {
             let what = format!(
                 "some processes may not have a certificate from CA {} yet; try again in {}",
                 newest.0,
                 format_ms(left.next_multiple_of(60_000))
             );
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         self.authorities.remove(generation);
         done(u64::from(generation.0))
     }
 
-    pub(super) fn drop_authority_deed(drop: &proto::DropAuthority) -> Deed {
+    pub(super) fn drop_ca_event(drop: &proto::DropAuthority) -> AuditEvent {
         let what = format!("certificate authority {} is no longer trusted", drop.generation);
-        Deed::new("cluster.authority", "cluster", what)
+        AuditEvent::new("cluster.authority", "cluster", what)
     }
 
     pub(super) fn create_join_token(&mut self, context: Context, create: &proto::CreateJoinToken) -> Effect {
@@ -138,16 +142,16 @@ impl State {
         let hash = hash(&create.hash)?;
         let name = match (part, create.name.as_str()) {
             (_, "") => String::new(),
-            (Part::Mdm, name) => {
+            (ProcessRole::Mdm, name) => {
                 self.mdm_named(name).ok_or_else(|| {
                     let what = "no MDM has this name; for a new MDM, create the token without a name";
-                    Refusal::new(ErrorCode::NotFound, name, what)
+                    CommandRejection::new(ErrorCode::NotFound, name, what)
                 })?;
                 name.to_owned()
             }
-            (Part::Sds | Part::Sdc | Part::Mgmt, name) => validate::name(part.word(), name)?,
+            (ProcessRole::Sds | ProcessRole::Sdc | ProcessRole::Mgmt, name) => validate::name(part.as_str(), name)?,
         };
-        if part != Part::Sds && !(create.domain.is_empty() && create.fault_set.is_empty()) {
+        if part != ProcessRole::Sds && !(create.domain.is_empty() && create.fault_set.is_empty()) {
             return Err(validate::invalid("join token", "only a server (sds) has a protection domain and a fault set"));
         }
         if !create.domain.is_empty() {
@@ -162,7 +166,7 @@ impl State {
         }
         if self.authorities.is_empty() {
             let what = "this cluster has no certificate authority; run `pflex cluster secure` first";
-            return Err(Refusal::new(ErrorCode::Precondition, "join token", what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, "join token", what));
         }
         let is_over = |token: &&JoinToken| token.until <= context.log_time && token.console().is_none();
         let over: Vec<JoinTokenId> = self.join_tokens.values().filter(is_over).map(|token| token.id).collect();
@@ -181,30 +185,30 @@ impl State {
             domain: create.domain.clone(),
             fault_set: create.fault_set.clone(),
             until: LogTime(context.log_time.get().saturating_add(create.valid_ms)),
-            made_at_ms: context.wall_time_ms,
+            created_at_ms: context.wall_time_ms,
             used: None,
         });
         created(id.0, false)
     }
 
-    pub(super) fn create_join_token_deed(create: &proto::CreateJoinToken) -> Deed {
-        let word = Part::from_log(create.part()).map_or("process", Part::word);
+    pub(super) fn create_join_token_event(create: &proto::CreateJoinToken) -> AuditEvent {
+        let word = ProcessRole::from_log(create.part()).map_or("process", ProcessRole::as_str);
         let name = if create.name.is_empty() { String::new() } else { format!(" {}", create.name) };
-        Deed::new("join-token.create", "cluster", format!("created a join token for {word}{name}"))
+        AuditEvent::new("join-token.create", "cluster", format!("created a join token for {word}{name}"))
     }
 
     pub(super) fn delete_join_token(&mut self, delete: &proto::DeleteJoinToken) -> Effect {
         let id = JoinTokenId(delete.id);
         if !self.join_tokens.contains(id) {
             let what = "no join token has this id; see `pflex cluster join-token list`";
-            return Err(Refusal::new(ErrorCode::NotFound, format!("join token {}", id.0), what));
+            return Err(CommandRejection::new(ErrorCode::NotFound, format!("join token {}", id.0), what));
         }
         self.join_tokens.remove(id);
         done(id.0)
     }
 
-    pub(super) fn delete_join_token_deed() -> Deed {
-        Deed::new("join-token.delete", "cluster", "deleted a join token")
+    pub(super) fn delete_join_token_event() -> AuditEvent {
+        AuditEvent::new("join-token.delete", "cluster", "deleted a join token")
     }
 
     /// Admits a process in the role that its token grants. A retry by the same process changes nothing and gets the
@@ -215,31 +219,33 @@ impl State {
         if join.public_key.is_empty() || join.public_key.len() > MAX_TEXT_BYTES {
             return Err(validate::invalid("join", "it has no public key"));
         }
-        let joiner = Joiner { token: (JoinTokenId(join.token), hash(&join.hash)?), part, public_key: &join.public_key };
-        let token = self.lets_join(joiner, context.log_time);
-        let mut token = token.map_err(|flaw| Refusal::new(ErrorCode::Precondition, "join", flaw.to_string()))?.clone();
+        let joiner =
+            JoinApplicant { token: (JoinTokenId(join.token), hash(&join.hash)?), part, public_key: &join.public_key };
+        let token = self.check_join_token(joiner, context.log_time);
+        let mut token =
+            token.map_err(|flaw| CommandRejection::new(ErrorCode::Precondition, "join", flaw.to_string()))?.clone();
         if let Some(used) = &token.used {
             return created(used.id, true);
         }
         let id = match part {
-            Part::Mdm if !token.name.is_empty() => {
+            ProcessRole::Mdm if !token.name.is_empty() => {
                 self.mdm_named(&token.name).ok_or_else(|| validate::not_found("mdm", &token.name))?
             }
-            Part::Mdm => self.joins_as_mdm(join)?,
-            Part::Sds | Part::Sdc => self.joins_as_component(&token, join)?,
-            Part::Mgmt => self.joins_as_console(&mut token),
+            ProcessRole::Mdm => self.join_as_mdm(join)?,
+            ProcessRole::Sds | ProcessRole::Sdc => self.join_as_component(&token, join)?,
+            ProcessRole::Mgmt => self.join_as_console(&mut token),
         };
         let used = Some(JoinUse { public_key: join.public_key.clone(), id });
         self.join_tokens.put(JoinToken { used, ..token });
         created(id, false)
     }
 
-    pub(super) fn join_deed(&self, join: &proto::Join) -> Deed {
+    pub(super) fn join_event(&self, join: &proto::Join) -> AuditEvent {
         let token = self.join_tokens.get(JoinTokenId(join.token));
         let used = token.and_then(|token| Some((token.part, token.used.as_ref()?.id)));
         let who = used.and_then(|(part, id)| Some(format!("{part} {}", self.part_name(part, id)?)));
         let who = who.unwrap_or_else(|| "process".to_owned());
-        Deed::new("component.join", who.clone(), format!("joined from {} with a token", join.from)).by(who)
+        AuditEvent::new("component.join", who.clone(), format!("joined from {} with a token", join.from)).by(who)
     }
 
     /// Returns the id for a name such as `mdm1`, or `None` if that MDM is unknown or was removed.
@@ -249,13 +255,13 @@ impl State {
     }
 
     /// Binds a new MDM's id to its store (S18). The MDM becomes a Raft member once it runs.
-    fn joins_as_mdm(&mut self, join: &proto::Join) -> Result<u64, Refusal> {
+    fn join_as_mdm(&mut self, join: &proto::Join) -> Result<u64, CommandRejection> {
         let missing = || validate::invalid("join", "an MDM needs an id and a store");
         let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;
         let store = StoreUuid::from_slice(&given.store).map_err(|_| missing())?;
         let mut stores = self.mdm_stores();
         if stores.insert(MdmId(given.id), store).is_some() {
-            return Err(Refusal::new(
+            return Err(CommandRejection::new(
                 ErrorCode::Stale,
                 format!("mdm {}", given.id),
                 "another MDM has just taken this id",
@@ -270,14 +276,14 @@ impl State {
 
     /// Creates or finds the joining SDS or SDC. A name in the token may be that of an existing component, which then
     /// gets a new certificate. A name chosen by the process must be new, or any token could impersonate any component.
-    fn joins_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, Refusal> {
+    fn join_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, CommandRejection> {
         let if_not_exists = !token.name.is_empty();
         let name = match (token.name.as_str(), join.name.as_str()) {
             ("", "") => self.free_name(token.part),
             ("", said) => said.to_owned(),
             (given, _) => given.to_owned(),
         };
-        let answer = if token.part == Part::Sds {
+        let answer = if token.part == ProcessRole::Sds {
             let (domain, fault_set) = (token.domain.clone(), token.fault_set.clone());
             self.create_sds(&proto::CreateSds { name, domain, fault_set, if_not_exists })
         } else {
@@ -285,10 +291,10 @@ impl State {
         };
         match answer {
             Ok(Answer::Created(created)) => Ok(created.id),
-            Ok(_) => Err(Refusal::new(ErrorCode::Invalid, "join", "nothing was created")),
+            Ok(_) => Err(CommandRejection::new(ErrorCode::Invalid, "join", "nothing was created")),
             Err(refusal) if refusal.code == ErrorCode::AlreadyExists && !if_not_exists => {
                 let what = format!("{}; to replace that one, create the join token with `--name`", refusal.what);
-                Err(Refusal { what, ..refusal })
+                Err(CommandRejection { what, ..refusal })
             }
             Err(refusal) => Err(refusal),
         }
@@ -296,9 +302,9 @@ impl State {
 
     /// Admits a console. If the token names an existing console, that one is replaced and its certificate becomes
     /// invalid.
-    fn joins_as_console(&mut self, token: &mut JoinToken) -> u64 {
+    fn join_as_console(&mut self, token: &mut JoinToken) -> u64 {
         if token.name.is_empty() {
-            token.name = self.free_name(Part::Mgmt);
+            token.name = self.free_name(ProcessRole::Mgmt);
         } else if let Some(replaced) = self.console_named(&token.name) {
             self.join_tokens.remove(replaced);
         }
@@ -310,11 +316,13 @@ impl State {
     }
 
     /// Returns the first name such as `sds1` that is neither a current nor a former name.
-    fn free_name(&self, part: Part) -> String {
+    fn free_name(&self, part: ProcessRole) -> String {
         let is_free = |name: &String| match part {
-            Part::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),
-            Part::Sdc | Part::Mdm => self.sdc_by_name(name).is_none() && self.sdc_formerly(name).is_none(),
-            Part::Mgmt => self.console_named(name).is_none(),
+            ProcessRole::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),
+            ProcessRole::Sdc | ProcessRole::Mdm => {
+                self.sdc_by_name(name).is_none() && self.sdc_formerly(name).is_none()
+            }
+            ProcessRole::Mgmt => self.console_named(name).is_none(),
         };
         let names = (1_u64..).map(|n| format!("{part}{n}"));
         names.into_iter().find(is_free).expect("the sequence of names is unbounded")
@@ -322,24 +330,24 @@ impl State {
 }
 
 /// Returns the milliseconds until every running process has a certificate from the CA created at `since`.
-fn overlap_left(since: LogTime, context: Context) -> u64 {
-    since.get().saturating_add(AUTHORITY_OVERLAP_MS).saturating_sub(context.log_time.get())
+fn overlap_left_ms(since: LogTime, context: Context) -> u64 {
+    since.get().saturating_add(CA_OVERLAP_MS).saturating_sub(context.log_time.get())
 }
 
 trait FromLog: Sized {
     fn from_log(part: proto::Part) -> Option<Self>;
 }
 
-impl FromLog for Part {
+impl FromLog for ProcessRole {
     fn from_log(part: proto::Part) -> Option<Self> {
-        u32::try_from(i32::from(part)).ok().and_then(Self::of)
+        u32::try_from(i32::from(part)).ok().and_then(Self::from_code)
     }
 }
 
-fn part(object: &str, part: proto::Part) -> Result<Part, Refusal> {
-    Part::from_log(part).ok_or_else(|| validate::invalid(object, "its type must be mdm, sds, sdc or mgmt"))
+fn part(object: &str, part: proto::Part) -> Result<ProcessRole, CommandRejection> {
+    ProcessRole::from_log(part).ok_or_else(|| validate::invalid(object, "its type must be mdm, sds, sdc or mgmt"))
 }
 
-fn hash(bytes: &[u8]) -> Result<TokenHash, Refusal> {
+fn hash(bytes: &[u8]) -> Result<TokenHash, CommandRejection> {
     bytes.try_into().map(TokenHash).map_err(|_| validate::invalid("join token", "its hash must have 32 bytes"))
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Member, PgId, PoolId, SdsId};
 
-use super::{Effect, Refusal, done, double::listed};
+use super::{CommandRejection, Effect, done, double::listed};
 use crate::{
     command::ErrorCode,
     state::{
@@ -31,12 +31,17 @@ impl State {
     }
 
     /// Refuses the registration of devices that must wait for the other servers of their pool.
-    pub(super) fn not_waiting(&self, sds: &str, devices: impl Iterator<Item = DeviceId>) -> Result<(), Refusal> {
+    pub(super) fn check_pool_not_waiting(
+        &self,
+        sds: &str,
+        devices: impl Iterator<Item = DeviceId>,
+    ) -> Result<(), CommandRejection> {
         let awaited = devices.filter_map(|id| self.devices.get(id)).filter(|device| device.awaited);
-        let Some(pool) = awaited.filter_map(|device| device.pool).find(|pool| self.holds_back(*pool)) else {
+        let Some(pool) = awaited.filter_map(|device| device.pool).find(|pool| self.is_waiting_for_servers(*pool))
+        else {
             return Ok(());
         };
-        Err(Refusal::new(ErrorCode::ReportFirst, format!("sds {sds}"), self.describe_wait(pool)))
+        Err(CommandRejection::new(ErrorCode::ReportFirst, format!("sds {sds}"), self.describe_wait(pool)))
     }
 
     /// Runs at the end of a recovery. A pool with an unavailable placement group cannot serve its volumes anyway, so
@@ -44,12 +49,15 @@ impl State {
     /// overwrite.
     pub(super) fn close_incomplete_pools(&mut self) {
         let away = |pg: &Pg| -> Vec<Member> {
-            let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.silent);
-            silent.filter(|it| pg.replicas.contains(&it.device)).filter_map(|it| self.present_life(it.device)).collect()
+            let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.unreported);
+            silent
+                .filter(|it| pg.replicas.contains(&it.device))
+                .filter_map(|it| self.current_member(it.device))
+                .collect()
         };
         let incomplete = self.pgs.values().filter(|pg| self.is_unserved(pg) && !away(pg).is_empty());
         let incomplete: BTreeSet<PoolId> =
-            incomplete.map(|pg| pg.id.pool).filter(|pool| self.holds_back(*pool)).collect();
+            incomplete.map(|pg| pg.id.pool).filter(|pool| self.is_waiting_for_servers(*pool)).collect();
         let open = self.pgs.values().filter(|pg| incomplete.contains(&pg.id.pool) && !self.is_unserved(pg));
         let closed: Vec<_> = open.map(|pg| (pg.id, away(pg))).filter(|(_, away)| !away.is_empty()).collect();
         for (id, away) in closed {
@@ -60,24 +68,26 @@ impl State {
     /// Reopens the pool of a device that has just reported, if no other device is missing.
     pub(super) fn reopen_if_complete(&mut self, device: DeviceId) {
         let pool = self.devices.get(device).and_then(|device| device.pool);
-        if let Some(pool) = pool.filter(|pool| self.holds_back(*pool) && self.missing_servers(*pool).is_empty()) {
+        if let Some(pool) =
+            pool.filter(|pool| self.is_waiting_for_servers(*pool) && self.missing_servers(*pool).is_empty())
+        {
             self.reopen(pool);
         }
     }
 
     /// Handles `end-recovery` after the recovery has ended: reopens the waiting pools whose missing servers are all in
     /// `without`.
-    pub(super) fn give_up_again(&mut self, without: &[String]) -> Effect {
+    pub(super) fn end_wait_for_servers(&mut self, without: &[String]) -> Effect {
         let waiting = self.waiting_pools();
         let Some(first) = waiting.first().copied() else {
-            return Err(Refusal::new(ErrorCode::Precondition, "cluster", "it is not in recovery"));
+            return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", "it is not in recovery"));
         };
         let without = without.iter().map(|name| Ok(self.named_sds(name)?.id));
-        let without = without.collect::<Result<BTreeSet<SdsId>, Refusal>>()?;
+        let without = without.collect::<Result<BTreeSet<SdsId>, CommandRejection>>()?;
         let ready: Vec<PoolId> =
             waiting.into_iter().filter(|pool| self.missing_servers(*pool).is_subset(&without)).collect();
         if ready.is_empty() {
-            return Err(Refusal::new(ErrorCode::Precondition, "cluster", self.describe_wait(first)));
+            return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", self.describe_wait(first)));
         }
         ready.into_iter().for_each(|pool| self.reopen(pool));
         done(0_u64)
@@ -90,26 +100,26 @@ impl State {
         for id in &devices {
             self.devices.update(*id, |device| device.awaited &= device.reported_by.take().is_none());
         }
-        unserved.into_iter().for_each(|pg| self.adopt(pg));
-        self.settle_pgs(&devices, &BTreeMap::new());
-        let served = self.group_reports.values().filter(|row| row.pg.pool == pool && row.base.is_none());
+        unserved.into_iter().for_each(|pg| self.adopt_reported_config(pg));
+        self.reconfigure_for_liveness(&devices, &BTreeMap::new());
+        let served = self.pg_reports.values().filter(|row| row.pg.pool == pool && row.base.is_none());
         for pg in served.map(|row| row.pg).collect::<Vec<_>>() {
-            self.group_reports.remove(pg);
+            self.pg_reports.remove(pg);
         }
     }
 
-    fn holds_back(&self, pool: PoolId) -> bool {
+    fn is_waiting_for_servers(&self, pool: PoolId) -> bool {
         self.catalog_recovery().is_some() && !self.is_recovering() && self.pgs_of(pool).any(|pg| self.is_unserved(pg))
     }
 
     fn waiting_pools(&self) -> BTreeSet<PoolId> {
         let returned = self.devices.values().filter(|device| device.awaited && device.reported_by.is_some());
         let mut pools: BTreeSet<PoolId> = returned.filter_map(|device| device.pool).collect();
-        let unserved = self.group_reports.keys().filter(|id| self.pgs.get(*id).is_some_and(|pg| self.is_unserved(pg)));
-        let closed =
-            unserved.filter(|id| self.choice_for(*id).is_some_and(|it| !it.good.is_empty() && !it.silent.is_empty()));
+        let unserved = self.pg_reports.keys().filter(|id| self.pgs.get(*id).is_some_and(|pg| self.is_unserved(pg)));
+        let closed = unserved
+            .filter(|id| self.choice_for(*id).is_some_and(|it| !it.valid.is_empty() && !it.unreported.is_empty()));
         pools.extend(closed.map(|id| id.pool));
-        pools.retain(|pool| self.holds_back(*pool));
+        pools.retain(|pool| self.is_waiting_for_servers(*pool));
         pools
     }
 

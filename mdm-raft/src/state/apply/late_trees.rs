@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 
 use pflex_proto::{
     ids::{Member, PoolId},
-    tree::Counts,
+    tree::LayerResolution,
 };
 
-use super::{Refusal, trees::decode_known_tree};
+use super::{CommandRejection, trees::decode_reported_tree};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -37,7 +37,7 @@ impl State {
         let is_back = |member: &Member| {
             self.devices.get(member.device).is_some_and(|it| !it.awaited && it.incarnation == member.incarnation)
         };
-        self.group_reports.get(pg.id).is_some_and(|row| row.base.is_some()) && !pg.complete().iter().any(is_back)
+        self.pg_reports.get(pg.id).is_some_and(|row| row.base.is_some()) && !pg.complete_replicas().iter().any(is_back)
     }
 
     pub(super) fn dormant_pools(&self) -> BTreeSet<PoolId> {
@@ -45,51 +45,50 @@ impl State {
     }
 
     /// Refuses a new layer in a dormant pool.
-    pub(super) fn not_dormant(&self, pool: PoolId) -> Result<(), Refusal> {
+    pub(super) fn check_not_dormant(&self, pool: PoolId) -> Result<(), CommandRejection> {
         let Some(pool) = self.pools.get(pool).filter(|pool| self.is_dormant(pool.id)) else { return Ok(()) };
         let what = "no server with its data has returned since the restore; start one first";
-        Err(Refusal::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
+        Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
     }
 
     /// At the end of each apply: adopts the reported trees of the pools that are no longer dormant.
     pub(super) fn adopt_late_trees(&mut self) {
-        if self.known_trees.is_empty() || self.is_recovering() {
+        if self.reported_trees.is_empty() || self.is_recovering() {
             return;
         }
         if self.devices.changes().next().is_none() && self.pgs.changes().next().is_none() {
             return;
         }
-        let reported: BTreeSet<PoolId> = self.known_trees.values().map(|known| known.tree.pool).collect();
+        let reported: BTreeSet<PoolId> = self.reported_trees.values().map(|known| known.tree.pool).collect();
         let dormant = self.dormant_pools();
         let adopted = self.adopt_trees(&(&reported - &dormant), &(&reported | &dormant));
         self.raise_heads(&adopted);
-        self.forget_known_trees();
+        self.drop_reported_trees();
     }
 
     /// Drops the recovery reports of served placement groups at the end of each apply, so that a served pool never
     /// becomes dormant again. In a cluster restored by a release without catalogs, pools without trees keep their
     /// reports, as they do on members of that release.
-    pub(super) fn forget_reports_of_served_groups(&mut self) {
-        if self.group_reports.is_empty()
-            || (self.pgs.changes().next().is_none() && self.trees.changes().next().is_none())
+    pub(super) fn drop_reports_of_served_pgs(&mut self) {
+        if self.pg_reports.is_empty() || (self.pgs.changes().next().is_none() && self.trees.changes().next().is_none())
         {
             return;
         }
         let layered: BTreeSet<PoolId> = self.trees.values().map(|tree| tree.pool).collect();
-        let groups = self.group_reports.keys().filter_map(|id| self.pgs.get(id));
+        let groups = self.pg_reports.keys().filter_map(|id| self.pgs.get(id));
         let all = self.catalog_recovery().is_some();
         let served = groups.filter(|pg| pg.config.primary.is_some() && (all || layered.contains(&pg.id.pool)));
         for id in served.map(|pg| pg.id).collect::<Vec<_>>() {
-            self.group_reports.remove(id);
+            self.pg_reports.remove(id);
         }
     }
 
     /// Drops reported trees, except in dormant pools, where they keep an older report that arrives later from winning.
-    pub(super) fn forget_known_trees(&mut self) {
+    pub(super) fn drop_reported_trees(&mut self) {
         let dormant = self.dormant_pools();
-        let done = self.known_trees.values().filter(|known| !dormant.contains(&known.tree.pool));
+        let done = self.reported_trees.values().filter(|known| !dormant.contains(&known.tree.pool));
         for id in done.map(|known| known.tree.id).collect::<Vec<_>>() {
-            self.known_trees.remove(id);
+            self.reported_trees.remove(id);
         }
     }
 
@@ -99,11 +98,11 @@ impl State {
             return Vec::new();
         }
         let dormant = self.dormant_pools();
-        let reported = report.trees.iter().filter_map(|bytes| decode_known_tree(bytes).ok());
+        let reported = report.trees.iter().filter_map(|bytes| decode_reported_tree(bytes).ok());
         let lacks = |then: Volume| {
             let now = self.volumes.get(then.id).filter(|now| !dormant.contains(&now.pool))?;
             let tree = self.trees.get(now.vtree);
-            tree.is_none_or(|tree| tree.layers.counts(then.head) == Counts::Newer).then(|| now.name.clone())
+            tree.is_none_or(|tree| tree.layers.resolve(then.head) == LayerResolution::Newer).then(|| now.name.clone())
         };
         reported.flat_map(|known| known.volumes).filter_map(lacks).collect()
     }

@@ -5,7 +5,7 @@
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
-use super::{Effect, Refusal, audit::Deed, pg::config_message, validate};
+use super::{CommandRejection, Effect, audit::AuditEvent, pg::config_message, validate};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{State, limits::MAX_MOVES},
@@ -13,17 +13,18 @@ use crate::{
 
 impl State {
     /// Applies the primary transfers of a command in order. Each is accepted or rejected individually.
-    pub(super) fn move_leads(&mut self, command: &proto::MoveLeads) -> Effect {
+    pub(super) fn transfer_primaries(&mut self, command: &proto::MoveLeads) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
-        let object =
-            object.ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id"))?;
+        let object = object.ok_or_else(|| {
+            CommandRejection::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id")
+        })?;
         if command.moves.len() > MAX_MOVES {
             return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
         }
         let results = command.moves.iter().map(|step| {
             let id = PgId { pool, index: PgIndex(step.index) };
-            let verdict = self.leads_next(id, step);
+            let verdict = self.check_primary_transfer(id, step);
             if let Ok(primary) = verdict
                 && let Some(in_sync) = self.pgs.get(id).map(|pg| pg.config.in_sync.clone())
             {
@@ -38,13 +39,13 @@ impl State {
         Ok(Answer::Reconfigured(proto::Reconfigured { results: results.collect() }))
     }
 
-    pub(super) fn move_leads_deed(&self, moves: &proto::MoveLeads) -> Deed {
+    pub(super) fn transfer_primaries_event(&self, moves: &proto::MoveLeads) -> AuditEvent {
         let pool = self.pool(PoolId(moves.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
-        Deed::new("pg.lead", format!("pool {pool}"), self.leads_moved(moves.into_reach))
+        AuditEvent::new("pg.lead", format!("pool {pool}"), self.describe_primary_transfers(moves.into_reach))
     }
 
     /// Returns the new primary of a placement group, or the reason why the transfer is rejected.
-    fn leads_next(&self, id: PgId, step: &proto::LeadMove) -> Result<DeviceId, String> {
+    fn check_primary_transfer(&self, id: PgId, step: &proto::LeadMove) -> Result<DeviceId, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let (config, to) = (&pg.config, DeviceId(step.to_device_id));
         if config.epoch != Epoch(step.expected_epoch) {

@@ -2,12 +2,14 @@
 
 use pflex_proto::ids::LogTime;
 
-use super::{Context, Effect, Refusal, audit::Deed, created, done, user, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, user, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        limits::{ACCESS_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFE_MS, MAX_CREDENTIALS, MAX_LOGINS_PER_USER},
+        limits::{
+            ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_CREDENTIALS, MAX_LOGINS_PER_USER,
+        },
         model::{Credential, CredentialId, CredentialKind, TokenHash, UserId},
     },
 };
@@ -20,8 +22,8 @@ impl State {
         if open.code_id != 0 {
             let code = CredentialId(open.code_id);
             let invited = self.credentials.get(code).filter(|code| code.kind == CredentialKind::Code);
-            if invited.is_none_or(|code| code.user != user || code.is_over(context.log_time)) {
-                return Err(Refusal::new(ErrorCode::NotFound, "code", "it has expired or was already used"));
+            if invited.is_none_or(|code| code.user != user || code.is_expired(context.log_time)) {
+                return Err(CommandRejection::new(ErrorCode::NotFound, "code", "it has expired or was already used"));
             }
             self.credentials.remove(code);
         }
@@ -34,29 +36,29 @@ impl State {
         of_user.into_iter().take(too_many).for_each(|oldest| drop(self.credentials.remove(oldest)));
         let begun = context.log_time;
         let kind = CredentialKind::Login { refresh, begun, until: after(begun, LOGIN_IDLE_MS) };
-        let id = self.new_credential(context, user, hash, Some(after(begun, ACCESS_MS)), kind)?;
+        let id = self.new_credential(context, user, hash, Some(after(begun, ACCESS_TOKEN_MS)), kind)?;
         if let Some(user) = user {
             self.users.update(user, |user| user.last_login_at_ms = context.wall_time_ms);
         }
         created(id.0, false)
     }
 
-    pub(super) fn open_login_deed(&self, open: &proto::OpenLogin) -> Deed {
-        let who = self.user_word(open.user_id);
+    pub(super) fn open_login_event(&self, open: &proto::OpenLogin) -> AuditEvent {
+        let who = self.user_label(open.user_id);
         let how = if open.code_id == 0 { "with the password" } else { "with a code" };
-        Deed::new("user.login", who.clone(), format!("logged in from {} {how}", open.from)).by(who)
+        AuditEvent::new("user.login", who.clone(), format!("logged in from {} {how}", open.from)).by(who)
     }
 
     pub(super) fn refresh_login(&mut self, context: Context, refresh: &proto::RefreshLogin) -> Effect {
         let (id, hash, now) = (CredentialId(refresh.id), hash(&refresh.access_hash)?, context.log_time);
-        let login = self.credentials.get(id).filter(|login| !login.is_over(now)).map(|login| &login.kind);
+        let login = self.credentials.get(id).filter(|login| !login.is_expired(now)).map(|login| &login.kind);
         let Some(CredentialKind::Login { refresh, begun, .. }) = login.cloned() else {
-            return Err(Refusal::new(ErrorCode::NotFound, "login", "it has expired; log in again"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, "login", "it has expired; log in again"));
         };
-        let until = after(now, LOGIN_IDLE_MS).min(after(begun, LOGIN_LIFE_MS));
+        let until = after(now, LOGIN_IDLE_MS).min(after(begun, LOGIN_LIFETIME_MS));
         self.credentials.update(id, |login| {
             login.hash = hash;
-            login.until = Some(after(now, ACCESS_MS).min(until));
+            login.until = Some(after(now, ACCESS_TOKEN_MS).min(until));
             login.kind = CredentialKind::Login { refresh, begun, until };
         });
         done(id.0)
@@ -72,29 +74,29 @@ impl State {
         done(ended)
     }
 
-    pub(super) fn end_logins_deed(&self, end: &proto::EndLogins) -> Deed {
+    pub(super) fn end_logins_event(&self, end: &proto::EndLogins) -> AuditEvent {
         if end.id != 0 {
-            return Deed::new("user.logout", "user", "logged out");
+            return AuditEvent::new("user.logout", "user", "logged out");
         }
-        Deed::new("user.logout", self.user_word(end.user_id), "was logged out everywhere")
+        AuditEvent::new("user.logout", self.user_label(end.user_id), "was logged out everywhere")
     }
 
     pub(super) fn create_key(&mut self, context: Context, create: &proto::CreateKey) -> Effect {
         let name = validate::name("key", &create.name)?;
         let user = self.user_or_owner(create.user_id)?;
         let (hash, role) = (hash(&create.hash)?, user::role(&format!("key {name}"), create.role())?);
-        if self.key_named(&name).is_some_and(|key| !key.is_over(context.log_time)) {
+        if self.key_named(&name).is_some_and(|key| !key.is_expired(context.log_time)) {
             return Err(validate::exists("key", &name));
         }
-        self.remove_credentials(|one| one.is_over(context.log_time));
+        self.remove_credentials(|one| one.is_expired(context.log_time));
         let until = (create.valid_ms != 0).then(|| after(context.log_time, create.valid_ms));
         let id = self.new_credential(context, user, hash, until, CredentialKind::Key { name, role })?;
         created(id.0, false)
     }
 
-    pub(super) fn create_key_deed(create: &proto::CreateKey) -> Deed {
+    pub(super) fn create_key_event(create: &proto::CreateKey) -> AuditEvent {
         let word = create.role().as_str_name().trim_start_matches("ROLE_").to_lowercase();
-        Deed::new("key.create", format!("key {}", create.name), format!("created with the role {word}"))
+        AuditEvent::new("key.create", format!("key {}", create.name), format!("created with the role {word}"))
     }
 
     pub(super) fn delete_key(&mut self, delete: &proto::DeleteKey) -> Effect {
@@ -104,8 +106,8 @@ impl State {
         done(id.0)
     }
 
-    pub(super) fn delete_key_deed(delete: &proto::DeleteKey) -> Deed {
-        Deed::new("key.delete", format!("key {}", delete.name), "deleted")
+    pub(super) fn delete_key_event(delete: &proto::DeleteKey) -> AuditEvent {
+        AuditEvent::new("key.delete", format!("key {}", delete.name), "deleted")
     }
 
     pub(super) fn create_login_code(&mut self, context: Context, create: &proto::CreateLoginCode) -> Effect {
@@ -127,14 +129,14 @@ impl State {
         hash: TokenHash,
         until: Option<LogTime>,
         kind: CredentialKind,
-    ) -> Result<CredentialId, Refusal> {
-        let over = self.credentials.values().filter(|one| one.is_over(context.log_time)).count();
+    ) -> Result<CredentialId, CommandRejection> {
+        let over = self.credentials.values().filter(|one| one.is_expired(context.log_time)).count();
         if self.credentials.len() - over >= MAX_CREDENTIALS {
             return Err(validate::limit("login", MAX_CREDENTIALS, "logins and keys"));
         }
-        self.remove_credentials(|one| one.is_over(context.log_time));
-        let (id, made_at_ms) = (CredentialId(context.revision.get()), context.wall_time_ms);
-        self.credentials.put(Credential { id, user, hash, until, made_at_ms, kind });
+        self.remove_credentials(|one| one.is_expired(context.log_time));
+        let (id, created_at_ms) = (CredentialId(context.revision.get()), context.wall_time_ms);
+        self.credentials.put(Credential { id, user, hash, until, created_at_ms, kind });
         Ok(id)
     }
 
@@ -144,17 +146,17 @@ impl State {
         gone.len() as u64
     }
 
-    fn user_or_owner(&self, id: u64) -> Result<Option<UserId>, Refusal> {
+    fn user_or_owner(&self, id: u64) -> Result<Option<UserId>, CommandRejection> {
         if id == 0 {
             return Ok(None);
         }
         match self.users.get(UserId(id)) {
             Some(user) if !user.disabled => Ok(Some(user.id)),
-            Some(_) | None => Err(Refusal::new(ErrorCode::NotFound, "user", "it was deleted or is disabled")),
+            Some(_) | None => Err(CommandRejection::new(ErrorCode::NotFound, "user", "it was deleted or is disabled")),
         }
     }
 
-    fn user_word(&self, id: u64) -> String {
+    fn user_label(&self, id: u64) -> String {
         if id == 0 {
             return "owner".to_owned();
         }
@@ -162,7 +164,7 @@ impl State {
     }
 }
 
-fn hash(bytes: &[u8]) -> Result<TokenHash, Refusal> {
+fn hash(bytes: &[u8]) -> Result<TokenHash, CommandRejection> {
     bytes.try_into().map(TokenHash).map_err(|_| validate::invalid("token", "its hash must have 32 bytes"))
 }
 

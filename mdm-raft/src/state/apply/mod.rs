@@ -50,7 +50,7 @@ mod volume;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-pub use self::policy::Obstacle;
+pub use self::policy::SnapshotObstacle;
 use super::{
     Applied, MapEvent, State, each_table,
     model::{Counters, Moment, Position, TokenChain},
@@ -74,13 +74,13 @@ struct Context {
 
 /// Why a command was refused; nothing was changed.
 #[derive(Debug)]
-struct Refusal {
+struct CommandRejection {
     code: ErrorCode,
     object: String,
     what: String,
 }
 
-impl Refusal {
+impl CommandRejection {
     fn new(code: ErrorCode, object: impl Into<String>, what: impl Into<String>) -> Self {
         Self { code, object: object.into(), what: what.into() }
     }
@@ -94,7 +94,7 @@ impl Refusal {
     }
 }
 
-type Effect = Result<Answer, Refusal>;
+type Effect = Result<Answer, CommandRejection>;
 
 /// Returns the result of a command that changed the object `id`.
 fn done(id: impl Into<u64>) -> Effect {
@@ -129,7 +129,7 @@ impl State {
         let context = Context { revision, previous: position.revision, log_time, wall_time_ms: command.wall_time_ms };
         let outcome = self.execute_once(context, command);
 
-        self.follow_changes(context);
+        self.update_derived_state(context);
         if cfg!(debug_assertions) {
             let held = self.check_step().and_then(|()| self.check());
             assert!(held.is_ok(), "log entry {revision} broke an invariant: {held:?}");
@@ -141,14 +141,14 @@ impl State {
     }
 
     /// Updates what is derived from the rows that the running command has changed.
-    fn follow_changes(&mut self, Context { revision, log_time, wall_time_ms, .. }: Context) {
+    fn update_derived_state(&mut self, Context { revision, log_time, wall_time_ms, .. }: Context) {
         self.adopt_late_trees();
-        self.forget_reports_of_served_groups();
+        self.drop_reports_of_served_pgs();
         self.drop_orphaned_properties();
         self.refresh_names();
-        self.follow_cuts(revision);
-        self.refresh_sums();
-        self.follow_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
+        self.update_barriers(revision);
+        self.refresh_totals();
+        self.update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
 
     /// Executes the command's body, without session deduplication.
@@ -157,9 +157,9 @@ impl State {
         let answer = match self.dispatch(context, command) {
             Ok(answer) => {
                 if let Some(body) = &command.body {
-                    self.note_event(context, command, body);
+                    self.record_event(context, command, body);
                 }
-                self.date_groups(context.revision);
+                self.stamp_changed_pgs(context.revision);
                 answer
             }
             Err(refusal) => {
@@ -167,18 +167,22 @@ impl State {
                 refusal.into_answer()
             }
         };
-        Outcome::of(context.revision, answer)
+        Outcome::new(context.revision, answer)
     }
 
     fn dispatch(&mut self, context: Context, command: &Command) -> Effect {
         let Some(body) = &command.body else {
-            return Err(Refusal::new(ErrorCode::Invalid, "command", "it has no body"));
+            return Err(CommandRejection::new(ErrorCode::Invalid, "command", "it has no body"));
         };
         if let Body::BootstrapCluster(bootstrap) = body {
             return self.bootstrap(context, bootstrap);
         }
         if self.cluster().is_none() {
-            return Err(Refusal::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet; try again"));
+            return Err(CommandRejection::new(
+                ErrorCode::NotBootstrapped,
+                "cluster",
+                "it is not bootstrapped yet; try again",
+            ));
         }
         match body {
             Body::BootstrapCluster(_) => unreachable!("handled above"),
@@ -192,11 +196,11 @@ impl State {
             Body::CreateDomain(create) => self.create_domain(create),
             Body::CreatePool(create) => self.create_pool(create),
             Body::CreateSds(create) => {
-                let if_not_exists = create.if_not_exists || self.may_add_again();
+                let if_not_exists = create.if_not_exists || self.tolerates_existing_component();
                 self.create_sds(&proto::CreateSds { if_not_exists, ..create.clone() })
             }
             Body::CreateSdc(create) => {
-                let if_not_exists = create.if_not_exists || self.may_add_again();
+                let if_not_exists = create.if_not_exists || self.tolerates_existing_component();
                 self.create_sdc(&proto::CreateSdc { if_not_exists, ..create.clone() })
             }
             Body::Delete(delete) => self.delete(context, delete),
@@ -216,17 +220,17 @@ impl State {
             Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs(reconfigure),
             Body::SdsLost(lost) => self.sds_lost(context, lost),
             Body::SdsReturned(returned) => self.sds_returned(context, returned),
-            Body::JudgeSds(judge) => self.judge_sds(context, judge),
-            Body::MoveCopies(moves) => self.move_copies(context, moves),
-            Body::MoveLeads(moves) => self.move_leads(moves),
+            Body::JudgeSds(judge) => self.apply_sds_verdicts(context, judge),
+            Body::MoveCopies(moves) => self.move_replicas(context, moves),
+            Body::MoveLeads(moves) => self.transfer_primaries(moves),
             Body::Drain(drain) => self.drain(context, drain),
             Body::Rebalance(rebalance) => self.rebalance(context, rebalance),
             Body::EnterMaintenance(enter) => self.enter_maintenance(context, enter),
             Body::ExitMaintenance(exit) => self.exit_maintenance(context, exit),
-            Body::JudgeDisk(judge) => self.judge_disk(judge),
-            Body::DoubleGroups(double) => self.double_groups(double),
+            Body::JudgeDisk(judge) => self.set_disk_slow(judge),
+            Body::DoubleGroups(double) => self.split_pgs(double),
             Body::SetRebuildPolicy(set) => self.set_rebuild_policy(set),
-            Body::NoteDevice(note) => self.note_device(context, note),
+            Body::NoteDevice(note) => self.record_device_faults(context, note),
             Body::StartScrub(start) => self.start_scrub(context, start),
             Body::EndScrub(end) => self.end_scrub(context, end),
             Body::FreezePg(freeze) => self.freeze_pg(context, freeze),
@@ -240,37 +244,37 @@ impl State {
             Body::RecordMdms(record) => self.record_mdms(record),
             Body::BeginLeadership(begin) => self.begin_leadership(context, begin),
             Body::EndRecovery(end) => self.end_recovery(end),
-            Body::ReportGroups(report) => self.report_groups(report),
+            Body::ReportGroups(report) => self.report_pgs(report),
             Body::ReportCatalog(part) => self.report_catalog(context, part),
             Body::AckTokens(ack) => self.ack_tokens(ack),
-            Body::NoteBadTokens(note) => self.note_bad_tokens(context, note),
-            Body::JudgeRoom(judge) => self.judge_room(judge),
-            Body::JudgeClock(judge) => self.judge_clock(context, judge),
-            Body::JudgeReach(judge) => self.judge_reach(context, judge),
+            Body::NoteBadTokens(note) => self.record_rejected_tokens(context, note),
+            Body::JudgeRoom(judge) => self.record_pool_fullness(judge),
+            Body::JudgeClock(judge) => self.record_clock_skew(context, judge),
+            Body::JudgeReach(judge) => self.record_reachability(context, judge),
             Body::RotateSecret(rotate) => self.rotate_secret(rotate),
             Body::SignWithSecret(sign) => self.sign_with_secret(context, sign),
             Body::DropSecret(drop) => self.drop_secret(context, drop),
             Body::CreateSnapshot(_) | Body::SetSnapshotState(_) => {
                 let what = "this snapshot command is obsolete; use `BeginCut`";
-                Err(Refusal::new(ErrorCode::Invalid, "snapshot", what))
+                Err(CommandRejection::new(ErrorCode::Invalid, "snapshot", what))
             }
-            Body::BeginCut(begin) => self.begin_cut(context, command, begin),
+            Body::BeginCut(begin) => self.begin_barrier(context, command, begin),
             Body::DeleteSnapshots(delete) => self.delete_snapshots(context, delete),
             Body::SetCopies(set) => self.set_copies(set),
-            Body::RetryCut(retry) => self.retry_cut(context, retry),
-            Body::EndCut(end) => self.end_cut(context, end),
-            Body::AbandonCut(abandon) => self.abandon_cut(context, abandon),
+            Body::RetryCut(retry) => self.retry_barrier(context, retry),
+            Body::EndCut(end) => self.end_barrier(context, end),
+            Body::AbandonCut(abandon) => self.abandon_barrier(context, abandon),
             Body::BeginMove(begin) => self.begin_move(context, begin),
             Body::AdvanceMove(advance) => self.advance_move(context, advance),
             Body::AbandonMove(abandon) => self.abandon_move(abandon),
-            Body::NoteLayerSupport(note) => self.note_layer_support(note),
+            Body::NoteLayerSupport(note) => self.record_layer_support(note),
             Body::CloneSnapshot(clone) => self.clone_snapshot(context, clone),
             Body::UndeleteVolume(undelete) => self.undelete_volume(context, undelete),
             Body::ThawSnapshot(thaw) => self.thaw_snapshot(thaw),
             Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),
             Body::SetPolicy(set) => self.set_policy(context, set),
             Body::DeletePolicy(delete) => self.delete_policy(delete),
-            Body::FollowPolicy(follow) => self.follow_policy(follow),
+            Body::FollowPolicy(follow) => self.assign_policy(follow),
             Body::RunTick(run) => self.run_tick(context, run),
             Body::CreateUser(create) => self.create_user(context, create),
             Body::ChangeUser(change) => self.change_user(change),
@@ -281,10 +285,10 @@ impl State {
             Body::CreateKey(create) => self.create_key(context, create),
             Body::DeleteKey(delete) => self.delete_key(delete),
             Body::CreateLoginCode(create) => self.create_login_code(context, create),
-            Body::CloseAccess(close) => self.close_access(close),
-            Body::NoteRefusals(note) => self.note_refusals(context, note),
-            Body::MakeAuthority(make) => self.make_authority(context, make),
-            Body::DropAuthority(drop) => self.drop_authority(context, drop),
+            Body::CloseAccess(close) => self.set_authentication_required(close),
+            Body::NoteRefusals(note) => self.record_rejected_callers(context, note),
+            Body::MakeAuthority(make) => self.create_ca(context, make),
+            Body::DropAuthority(drop) => self.drop_ca(context, drop),
             Body::CreateJoinToken(create) => self.create_join_token(context, create),
             Body::DeleteJoinToken(delete) => self.delete_join_token(delete),
             Body::Join(join) => self.join(context, join),
@@ -292,7 +296,7 @@ impl State {
     }
 
     /// Allocates an id from the counter that `next` advances.
-    fn take_id<Id>(&mut self, next: impl FnOnce(&mut Counters) -> Id) -> Id {
+    fn allocate_id<Id>(&mut self, next: impl FnOnce(&mut Counters) -> Id) -> Id {
         let mut counters = self.counters();
         let id = next(&mut counters);
         self.config.put(ConfigRow::Counters(counters));

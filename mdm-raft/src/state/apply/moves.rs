@@ -12,13 +12,13 @@
 //!
 //! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
 //! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
-//! device receives no replicas for a backoff period (`NoRoom`), which prevents an endless cycle of moves.
+//! device receives no replicas for a backoff period (`OutOfSpaceBackoff`), which prevents an endless cycle of moves.
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
 use super::{
-    Context, Effect, Refusal,
-    audit::{Deed, labels::counted_copies},
+    CommandRejection, Context, Effect,
+    audit::{AuditEvent, labels::counted_replicas},
     pg::config_message,
     validate,
 };
@@ -28,18 +28,19 @@ use crate::{
     state::{
         State,
         limits::MAX_MOVES,
-        model::{Device, JobKind, Moment, NoRoom, Pg},
-        moving::Homes,
+        model::{Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
+        moving::ReplicaAssignment,
     },
 };
 
 impl State {
     /// Applies the moves of a command in order. Each is accepted or rejected individually.
-    pub(super) fn move_copies(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
+    pub(super) fn move_replicas(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
-        let object =
-            object.ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id"))?;
+        let object = object.ok_or_else(|| {
+            CommandRejection::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id")
+        })?;
         let kind = command.kind();
         if kind == proto::MoveKind::Unspecified {
             return Err(validate::invalid(object, "the kind of replica move is missing"));
@@ -49,26 +50,34 @@ impl State {
         }
         if self.is_recovering() {
             // S19: replica locations are known only when the recovery ends.
-            return Err(Refusal::new(ErrorCode::Precondition, object, "the cluster is recovering from a backup"));
+            return Err(CommandRejection::new(
+                ErrorCode::Precondition,
+                object,
+                "the cluster is recovering from a backup",
+            ));
         }
         if kind == proto::MoveKind::Balance {
             let wanted = self.open_job(pool, JobKind::Rebalance).is_some();
-            if !wanted && self.pools.get(pool).is_some_and(|pool| pool.left_alone) {
+            if !wanted && self.pools.get(pool).is_some_and(|pool| pool.rebalance_cancelled) {
                 // These moves were planned before an operator cancelled the rebalance.
-                return Err(Refusal::new(ErrorCode::Precondition, object, "an operator cancelled its rebalance"));
+                return Err(CommandRejection::new(
+                    ErrorCode::Precondition,
+                    object,
+                    "an operator cancelled its rebalance",
+                ));
             }
-            self.plan_says(context, pool, command.left);
+            self.record_planned_moves(context, pool, command.left);
         }
         let results = command.moves.iter().map(|step| {
             let id = PgId { pool, index: PgIndex(step.index) };
-            let verdict = self.moved(id, kind, step);
+            let verdict = self.assignment_after_move(id, kind, step);
             if verdict.is_ok() && kind == proto::MoveKind::NoRoom {
-                self.had_no_room(context, DeviceId(step.from_device_id));
+                self.start_out_of_space_backoff(context, DeviceId(step.from_device_id));
             }
-            if let Ok(homes) = &verdict
+            if let Ok(assignment) = &verdict
                 && let Some(config) = self.pgs.get(id).map(|pg| pg.config.clone())
             {
-                self.open_epoch_on(id, homes.clone(), config.in_sync, config.primary);
+                self.open_epoch_with_assignment(id, assignment.clone(), config.in_sync, config.primary);
             }
             proto::ProposalResult {
                 accepted: verdict.is_ok(),
@@ -79,15 +88,15 @@ impl State {
         Ok(Answer::Reconfigured(proto::Reconfigured { results: results.collect() }))
     }
 
-    pub(super) fn move_copies_deed(&self, moves: &proto::MoveCopies) -> Deed {
+    pub(super) fn move_replicas_event(&self, moves: &proto::MoveCopies) -> AuditEvent {
         let pool = self.pool(PoolId(moves.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
         let what = match moves.kind() {
-            proto::MoveKind::Lost | proto::MoveKind::Unspecified => self.places_moved(),
-            proto::MoveKind::Drain => self.moves_begun("a drain"),
-            proto::MoveKind::Balance => self.moves_begun("a rebalance"),
-            proto::MoveKind::NoRoom => self.found_no_room(moves),
+            proto::MoveKind::Lost | proto::MoveKind::Unspecified => self.describe_reassigned_replicas(),
+            proto::MoveKind::Drain => self.describe_started_moves("a drain"),
+            proto::MoveKind::Balance => self.describe_started_moves("a rebalance"),
+            proto::MoveKind::NoRoom => self.describe_out_of_space(moves),
         };
-        Deed::new("pg.move", format!("pool {pool}"), what)
+        AuditEvent::new("pg.move", format!("pool {pool}"), what)
     }
 
     /// Starts or cancels a rebalance at an operator's request. The leader plans and executes the moves.
@@ -97,17 +106,17 @@ impl State {
         let open = self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id));
         match (rebalance.cancel, open) {
             (true, None) => {
-                return Err(Refusal::new(ErrorCode::Precondition, object, "it is not being rebalanced"));
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is not being rebalanced"));
             }
             (true, Some(job)) => {
                 self.jobs.update(job, |job| job.planned = 0);
-                self.pools.update(pool, |pool| pool.left_alone = true);
+                self.pools.update(pool, |pool| pool.rebalance_cancelled = true);
                 let here: Vec<DeviceId> = self.moving_in(pool).map(|(device, _)| device).collect();
-                self.call_off(|state, leaving| here.contains(&leaving) && !state.is_draining(leaving));
-                self.owes_nothing(pool, |_| true);
+                self.cancel_moves_from(|state, leaving| here.contains(&leaving) && !state.is_draining(leaving));
+                self.clear_refill(pool, |_| true);
             }
             (false, _) if self.is_recovering() => {
-                return Err(Refusal::new(
+                return Err(CommandRejection::new(
                     ErrorCode::Precondition,
                     object,
                     "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`",
@@ -115,13 +124,13 @@ impl State {
             }
             // A rebalance is already running, or is being cancelled and now resumes.
             (false, Some(job)) => {
-                self.leave_alone_no_more(pool);
+                self.resume_auto_rebalance(pool);
                 let planned = rebalance.planned;
                 self.jobs.update(job, |job| job.planned = job.planned.max(planned));
             }
             // Nothing to move. A pool without data is placed again whenever a device is added.
             (false, None) if rebalance.planned == 0 || !self.pools.get(pool).is_some_and(|pool| pool.used) => {
-                self.leave_alone_no_more(pool);
+                self.resume_auto_rebalance(pool);
             }
             (false, None) => {
                 let (moment, left) = (moment(context), rebalance.planned);
@@ -131,16 +140,16 @@ impl State {
         super::done(pool.get())
     }
 
-    pub(super) fn rebalance_deed(rebalance: &proto::Rebalance) -> Deed {
+    pub(super) fn rebalance_event(rebalance: &proto::Rebalance) -> AuditEvent {
         let what = match rebalance.cancel {
-            false => format!("rebalance requested: {} to move", counted_copies(rebalance.planned)),
+            false => format!("rebalance requested: {} to move", counted_replicas(rebalance.planned)),
             true => "rebalance cancelled: replicas that have not moved stay".to_owned(),
         };
-        Deed::new("pool.rebalance", format!("pool {}", rebalance.pool), what)
+        AuditEvent::new("pool.rebalance", format!("pool {}", rebalance.pool), what)
     }
 
     /// Records how many moves the planner has yet to start. The first such report opens the rebalance job.
-    fn plan_says(&mut self, context: Context, pool: PoolId, left: u32) {
+    fn record_planned_moves(&mut self, context: Context, pool: PoolId, left: u32) {
         match self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id)) {
             Some(job) if self.jobs.get(job).is_some_and(|job| job.planned != left) => {
                 self.jobs.update(job, |job| job.planned = left);
@@ -153,7 +162,12 @@ impl State {
     }
 
     /// Returns the replica assignment of a PG after a move, or the reason why the move is rejected.
-    fn moved(&self, id: PgId, kind: proto::MoveKind, step: &proto::CopyMove) -> Result<Homes, String> {
+    fn assignment_after_move(
+        &self,
+        id: PgId,
+        kind: proto::MoveKind,
+        step: &proto::CopyMove,
+    ) -> Result<ReplicaAssignment, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let (from, to) = (DeviceId(step.from_device_id), DeviceId(step.to_device_id));
         if pg.config.epoch != Epoch(step.expected_epoch) {
@@ -168,18 +182,18 @@ impl State {
             return Err(format!("{} is in maintenance, so its replicas do not move", self.server_phrase(sds)));
         }
         match kind {
-            proto::MoveKind::Lost => self.is_lost_from(pg, from)?,
+            proto::MoveKind::Lost => self.check_source_down(pg, from)?,
             proto::MoveKind::NoRoom => {
-                self.is_not_filled_on(pg, from)?;
-                match (pg.newcomer() == Some(from), to == DeviceId(0)) {
-                    (true, true) => return Ok(pg.called_off()),
-                    (false, true) => return Ok(pg.homes()),
+                self.check_needs_resync(pg, from)?;
+                match (pg.move_target() == Some(from), to == DeviceId(0)) {
+                    (true, true) => return Ok(pg.assignment_after_cancel()),
+                    (false, true) => return Ok(pg.assignment()),
                     (true, false) => return Err(format!("its replica on device {from} is already part of a move")),
                     (false, false) => {}
                 }
             }
             proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
-                self.may_leave(pg, kind, from)?;
+                self.check_can_move(pg, kind, from)?;
             }
         }
         let target = self.devices.get(to).ok_or_else(|| format!("there is no device {to}"))?;
@@ -196,24 +210,25 @@ impl State {
             return Err(format!("device {to} already holds that replica"));
         }
         let others = || pg.replicas.iter().copied().filter(|device| *device != from);
-        let domain = self.domain_of(target);
+        let domain = self.fault_domain_of(target);
         // I5 also applies to lost replicas, because their devices may return.
-        if let Some(other) = others().find(|other| self.devices.get(*other).map(|d| self.domain_of(d)) == Some(domain))
+        if let Some(other) =
+            others().find(|other| self.devices.get(*other).map(|d| self.fault_domain_of(d)) == Some(domain))
         {
             return Err(format!("device {to} shares a fault domain with device {other}, which has a replica (I5)"));
         }
-        let mut homes = pg.homes();
+        let mut assignment = pg.assignment();
         match kind {
-            proto::MoveKind::Lost | proto::MoveKind::NoRoom => homes.replicas[place] = to,
+            proto::MoveKind::Lost | proto::MoveKind::NoRoom => assignment.replicas[place] = to,
             proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
-                homes.replicas.push(to);
-                homes.leaving = Some(from);
+                assignment.replicas.push(to);
+                assignment.leaving = Some(from);
             }
         }
-        Ok(homes)
+        Ok(assignment)
     }
 
-    fn is_lost_from(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
+    fn check_source_down(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
         if pg.config.member(from).is_some() {
             return Err(format!("its replica on device {from} is in sync"));
         }
@@ -223,7 +238,7 @@ impl State {
                 pg.config.epoch
             ));
         }
-        if pg.leaving == Some(from) || pg.newcomer() == Some(from) {
+        if pg.leaving == Some(from) || pg.move_target() == Some(from) {
             return Err(format!("its replica on device {from} is already part of a move"));
         }
         // A returning device does not raise the epoch of a PG where it is out of sync, so the planner may have missed
@@ -235,7 +250,7 @@ impl State {
     }
 
     /// Checks that the replica on `from` is on a live device and still needs a resync.
-    fn is_not_filled_on(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
+    fn check_needs_resync(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
         if pg.config.member(from).is_some() || pg.is_complete_on(from) {
             return Err(format!("its replica on device {from} has all acknowledged writes"));
         }
@@ -249,21 +264,23 @@ impl State {
     }
 
     /// Starts a device's out-of-space backoff. Repeated reports during the backoff count once.
-    fn had_no_room(&mut self, context: Context, id: DeviceId) {
-        if self.devices.get(id).is_some_and(|device| device.without_room(context.log_time).is_none()) {
-            self.devices.update(id, |device| device.no_room = Some(NoRoom::again(device.no_room, context.log_time)));
+    fn start_out_of_space_backoff(&mut self, context: Context, id: DeviceId) {
+        if self.devices.get(id).is_some_and(|device| device.out_of_space_until(context.log_time).is_none()) {
+            self.devices.update(id, |device| {
+                device.out_of_space = Some(OutOfSpaceBackoff::after(device.out_of_space, context.log_time))
+            });
         }
     }
 
     /// Checks that a live replica may start moving to another device.
-    fn may_leave(&self, pg: &Pg, kind: proto::MoveKind, from: DeviceId) -> Result<(), String> {
+    fn check_can_move(&self, pg: &Pg, kind: proto::MoveKind, from: DeviceId) -> Result<(), String> {
         if pg.leaving.is_some() {
             return Err("another of its replicas is moving".to_owned());
         }
         if !pg.config.member(from).is_some_and(|member| self.is_alive(member)) {
             return Err(format!("its replica on device {from} is out of sync or down"));
         }
-        if !pg.is_whole() {
+        if !pg.is_fully_redundant() {
             return Err("it lacks a replica, which is rebuilt first".to_owned());
         }
         match (kind, self.is_draining(from)) {
@@ -274,7 +291,7 @@ impl State {
     }
 
     /// Returns the fault domain of a device.
-    pub(in crate::state) fn domain_of(&self, device: &Device) -> FaultDomain {
+    pub(in crate::state) fn fault_domain_of(&self, device: &Device) -> FaultDomain {
         self.sds.get(device.sds).map_or(FaultDomain::Sds(device.sds), crate::state::model::Sds::fault_domain)
     }
 }

@@ -11,9 +11,14 @@ use crate::{command::proto, state::State};
 
 impl State {
     /// Removes the replica that the proposal reports as rolled back from its placement group's in-sync set.
-    pub(super) fn exclude_older(&mut self, sds: SdsId, id: PgId, proposal: &proto::Proposal) -> Result<(), String> {
+    pub(super) fn exclude_rolled_back_replica(
+        &mut self,
+        sds: SdsId,
+        id: PgId,
+        proposal: &proto::Proposal,
+    ) -> Result<(), String> {
         let older = DeviceId(proposal.lost_writes_device_id);
-        let pg = self.may_propose(sds, id, proposal.expected_epoch)?;
+        let pg = self.check_proposer(sds, id, proposal.expected_epoch)?;
         let others = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| member.device != older).collect()
         };
@@ -25,15 +30,15 @@ impl State {
         if rest.is_empty() {
             return Err(format!("device {older} has the only in-sync replica"));
         }
-        self.pgs.update(id, |pg| pg.no_holder(older));
+        self.pgs.update(id, |pg| pg.remove_holder(older));
         let Some(pg) = self.pgs.get(id) else { return Ok(()) };
-        let alive = self.who_goes_on(pg, &rest, &pg.forgot);
+        let alive = self.next_in_sync_set(pg, &rest, &pg.lost_unflushed);
         let stays = pg.config.primary.filter(|device| alive.iter().any(|member| member.device == *device));
-        let primary = stays.or_else(|| self.successor(&alive, &self.primary_counts()));
-        let homes = if primary.is_some() { pg.homes() } else { pg.called_off() };
-        self.open_epoch_on(id, homes, if alive.is_empty() { rest } else { alive }, primary);
+        let primary = stays.or_else(|| self.pick_next_primary(&alive, &self.primary_counts()));
+        let assignment = if primary.is_some() { pg.assignment() } else { pg.assignment_after_cancel() };
+        self.open_epoch_with_assignment(id, assignment, if alive.is_empty() { rest } else { alive }, primary);
         // Opening the epoch made every previously in-sync replica a holder, including this one.
-        self.pgs.update(id, |pg| pg.no_holder(older));
+        self.pgs.update(id, |pg| pg.remove_holder(older));
         Ok(())
     }
 }

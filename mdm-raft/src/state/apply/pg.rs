@@ -1,6 +1,6 @@
 //! Placement group (PG) configurations and how they change. Every change raises the epoch by one (I3).
 //!
-//! A new configuration has four main sources: the MDM reacts to devices that fail or return (`settle_pgs`), a primary
+//! A new configuration has four main sources: the MDM reacts to devices that fail or return (`reconfigure_for_liveness`), a primary
 //! proposes one (`reconfigure_pgs`, S3), a pool that never held data is placed (`place_pool`), or replicas move
 //! (`moves`).
 
@@ -10,7 +10,7 @@ use pflex_proto::ids::{
     DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId, ProcessId, Revision, SdsId, VolatilityId,
 };
 
-use super::{Effect, Refusal, audit::Deed, validate};
+use super::{CommandRejection, Effect, audit::AuditEvent, validate};
 use crate::{
     command::{Answer, ErrorCode, proto},
     placement,
@@ -18,7 +18,7 @@ use crate::{
         State,
         limits::MAX_BATCH,
         model::{Pg, Registration, ServingSet, Severity, WritePolicy},
-        moving::Homes,
+        moving::ReplicaAssignment,
     },
 };
 
@@ -33,7 +33,7 @@ pub(super) struct Restart {
     /// The new incarnation; equal to `before` if the device has not been reopened yet.
     pub(super) now: Incarnation,
     /// The device lost its unflushed writes.
-    pub(super) forgot: bool,
+    pub(super) lost_unflushed: bool,
 }
 
 /// Restarts by device.
@@ -53,13 +53,13 @@ impl State {
     /// - a live primary stays; otherwise the live in-sync replica with the fewest primary roles takes over;
     /// - a replica move is cancelled if its target is lost or the PG has no primary (`state::moving`);
     /// - after a restore (S19) no replica leaves and no PG is served until the operator ends the recovery.
-    pub(super) fn settle_pgs(&mut self, touched: &BTreeSet<DeviceId>, restarted: &Restarts) {
+    pub(super) fn reconfigure_for_liveness(&mut self, touched: &BTreeSet<DeviceId>, restarted: &Restarts) {
         let hit: Vec<PgId> = self
             .pgs
             .values()
             .filter(|pg| {
-                let complete = pg.complete().iter().map(|member| member.device);
-                complete.chain(pg.newcomer()).any(|device| touched.contains(&device))
+                let complete = pg.complete_replicas().iter().map(|member| member.device);
+                complete.chain(pg.move_target()).any(|device| touched.contains(&device))
             })
             .map(|pg| pg.id)
             .collect();
@@ -71,8 +71,8 @@ impl State {
             }
         };
         for id in hit {
-            let forgot = self.note_forgetful(id, restarted);
-            self.follow_holders(id, follow);
+            let forgot = self.record_lost_unflushed(id, restarted);
+            self.change_holders(id, follow);
             let Some(pg) = self.pgs.get(id) else { continue };
             let config = &pg.config;
             let mut in_sync = config.in_sync.clone();
@@ -81,11 +81,11 @@ impl State {
                 self.open_epoch(id, in_sync, None);
                 continue;
             }
-            let alive = self.who_goes_on(pg, &in_sync, &forgot);
+            let alive = self.next_in_sync_set(pg, &in_sync, &forgot);
             let primary = config
                 .primary
                 .filter(|device| alive.iter().any(|member| member.device == *device))
-                .or_else(|| self.successor(&alive, &primaries));
+                .or_else(|| self.pick_next_primary(&alive, &primaries));
             if !alive.is_empty() {
                 in_sync = alive;
             }
@@ -93,26 +93,26 @@ impl State {
                 count_move(&mut primaries, config.primary, primary);
             }
             let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
-            let goes_on = primary.is_some() && pg.newcomer().is_none_or(is_there);
-            let homes = if goes_on { pg.homes() } else { pg.called_off() };
-            self.open_epoch_on(id, homes, in_sync, primary);
+            let goes_on = primary.is_some() && pg.move_target().is_none_or(is_there);
+            let assignment = if goes_on { pg.assignment() } else { pg.assignment_after_cancel() };
+            self.open_epoch_with_assignment(id, assignment, in_sync, primary);
             // A replica that restarted and left the in-sync set still has all durable writes.
-            self.follow_holders(id, follow);
+            self.change_holders(id, follow);
             if primary.is_some() {
                 // S12: an in-sync replica is back, so a pending forced promotion is unnecessary.
-                self.thaw(id);
+                self.clear_freeze(id);
             }
         }
     }
 
-    fn follow_holders(&mut self, id: PgId, follow: impl Fn(&mut Member)) {
+    fn change_holders(&mut self, id: PgId, follow: impl Fn(&mut Member)) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
             self.pgs.update(id, |pg| pg.holders.iter_mut().for_each(follow));
         }
     }
 
     /// Returns the live replicas that form the next in-sync set. An empty result means that the PG is unavailable.
-    pub(super) fn who_goes_on(&self, pg: &Pg, in_sync: &[Member], forgot: &BTreeSet<DeviceId>) -> Vec<Member> {
+    pub(super) fn next_in_sync_set(&self, pg: &Pg, in_sync: &[Member], forgot: &BTreeSet<DeviceId>) -> Vec<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(member)).collect()
         };
@@ -125,7 +125,7 @@ impl State {
             }
         }
         let mut all = in_sync.iter().chain(&pg.holders);
-        if !forgot.is_empty() && all.any(|member| knows(member) && self.may_remember(member)) {
+        if !forgot.is_empty() && all.any(|member| knows(member) && self.may_have_unflushed_writes(member)) {
             // An absent replica may still have the unflushed writes. The first replica to return must not discard them.
             return Vec::new();
         }
@@ -136,39 +136,41 @@ impl State {
     }
 
     /// Adds the `restarted` replicas of a writeback PG to those that lost unflushed writes, and returns the whole set.
-    fn note_forgetful(&mut self, id: PgId, restarted: &Restarts) -> BTreeSet<DeviceId> {
+    fn record_lost_unflushed(&mut self, id: PgId, restarted: &Restarts) -> BTreeSet<DeviceId> {
         let Some(pg) = self.pgs.get(id) else { return BTreeSet::new() };
         let policy = self.pools.get(id.pool).map(|pool| pool.write_policy);
         if policy != Some(WritePolicy::Writeback) {
             return BTreeSet::new();
         }
-        let now = pg.complete().iter().filter(|member| {
-            restarted.get(&member.device).is_some_and(|life| life.before == member.incarnation && life.forgot)
+        let now = pg.complete_replicas().iter().filter(|member| {
+            restarted.get(&member.device).is_some_and(|life| life.before == member.incarnation && life.lost_unflushed)
         });
         let now: BTreeSet<DeviceId> = now.map(|member| member.device).collect();
-        let all: BTreeSet<DeviceId> = pg.forgot.union(&now).copied().collect();
-        if all != pg.forgot {
-            self.pgs.update(id, |pg| pg.forgot.clone_from(&all));
+        let all: BTreeSet<DeviceId> = pg.lost_unflushed.union(&now).copied().collect();
+        if all != pg.lost_unflushed {
+            self.pgs.update(id, |pg| pg.lost_unflushed.clone_from(&all));
         }
         all
     }
 
     /// Returns whether an absent replica may still have its unflushed writes: its device has not been reopened, and its
     /// process is not proven dead (S8).
-    fn may_remember(&self, member: &Member) -> bool {
+    fn may_have_unflushed_writes(&self, member: &Member) -> bool {
         let proven_dead = self.sds.get(member.sds).is_some_and(|sds| sds.proven_dead);
-        self.present_life(member.device) == Some(*member) && !proven_dead
+        self.current_member(member.device) == Some(*member) && !proven_dead
     }
 
     /// Returns the absent SDSs that keep PGs unavailable because they may still have unflushed writes that others lost.
-    pub(crate) fn awaited_memories(&self) -> BTreeSet<SdsId> {
+    pub(crate) fn servers_with_unflushed_writes(&self) -> BTreeSet<SdsId> {
         // Fast path: this is called twenty times a second, and usually no SDS is down.
         if self.sds.values().all(|sds| sds.alive || sds.proven_dead) {
             return BTreeSet::new();
         }
-        let waiting = self.pgs.values().filter(|pg| pg.config.primary.is_none() && !pg.forgot.is_empty());
+        let waiting = self.pgs.values().filter(|pg| pg.config.primary.is_none() && !pg.lost_unflushed.is_empty());
         let away = waiting.flat_map(|pg| {
-            let knows = |member: &&Member| !pg.forgot.contains(&member.device) && self.may_remember(member);
+            let knows = |member: &&Member| {
+                !pg.lost_unflushed.contains(&member.device) && self.may_have_unflushed_writes(member)
+            };
             pg.config.in_sync.iter().chain(&pg.holders).filter(knows).map(|member| member.sds)
         });
         away.filter(|sds| self.sds.get(*sds).is_some_and(|sds| !sds.alive)).collect()
@@ -176,7 +178,7 @@ impl State {
 
     /// Picks the next primary: the live replica with the fewest primary roles, avoiding replicas that are in
     /// maintenance or draining if possible.
-    pub(super) fn successor(&self, alive: &[Member], primaries: &PrimaryCounts) -> Option<DeviceId> {
+    pub(super) fn pick_next_primary(&self, alive: &[Member], primaries: &PrimaryCounts) -> Option<DeviceId> {
         let stays: Vec<Member> = alive
             .iter()
             .copied()
@@ -196,25 +198,31 @@ impl State {
     /// Opens a new epoch of a PG if the in-sync set or the primary differs from the current one.
     pub(super) fn open_epoch(&mut self, id: PgId, in_sync: Vec<Member>, primary: Option<DeviceId>) {
         if let Some(pg) = self.pgs.get(id) {
-            let homes = pg.homes();
-            self.open_epoch_on(id, homes, in_sync, primary);
+            let assignment = pg.assignment();
+            self.open_epoch_with_assignment(id, assignment, in_sync, primary);
         }
     }
 
     /// Like `open_epoch`, but also sets the replica assignment. A different order of the same replicas is also a new
     /// configuration; otherwise two MDMs could describe the PG differently at one epoch.
-    pub(super) fn open_epoch_on(&mut self, id: PgId, homes: Homes, in_sync: Vec<Member>, primary: Option<DeviceId>) {
+    pub(super) fn open_epoch_with_assignment(
+        &mut self,
+        id: PgId,
+        assignment: ReplicaAssignment,
+        in_sync: Vec<Member>,
+        primary: Option<DeviceId>,
+    ) {
         self.pgs.update(id, |pg| {
             let config = &mut pg.config;
-            if pg.replicas == homes.replicas
-                && pg.leaving == homes.leaving
+            if pg.replicas == assignment.replicas
+                && pg.leaving == assignment.leaving
                 && config.in_sync == in_sync
                 && config.primary == primary
             {
                 return;
             }
             // S14: change the volatility id if no member of the old epoch continues with its memory intact.
-            let kept = |member: &Member| config.in_sync.contains(member) && !pg.forgot.contains(&member.device);
+            let kept = |member: &Member| config.in_sync.contains(member) && !pg.lost_unflushed.contains(&member.device);
             if !in_sync.iter().any(kept) {
                 config.volatility = config.volatility.next();
             }
@@ -222,15 +230,15 @@ impl State {
             config.epoch = config.epoch.next();
             config.in_sync = in_sync;
             config.primary = primary;
-            pg.replicas = homes.replicas;
-            pg.leaving = homes.leaving;
-            pg.carry_holders(before);
-            pg.drop_forgetful();
+            pg.replicas = assignment.replicas;
+            pg.leaving = assignment.leaving;
+            pg.update_holders(before);
+            pg.prune_lost_unflushed();
         });
     }
 
     /// Records `revision` in every PG that the current command gave a new epoch.
-    pub(super) fn date_groups(&mut self, revision: Revision) {
+    pub(super) fn stamp_changed_pgs(&mut self, revision: Revision) {
         let changed = self.pgs.changes().filter(|(_, before, now)| {
             now.is_some_and(|now| before.is_none_or(|before| before.config.epoch != now.config.epoch))
         });
@@ -250,18 +258,27 @@ impl State {
         let candidates = self.candidates(id);
         let Some(groups) = placement::place(id, pool.pg_count, pool.copies as usize, &candidates) else { return };
         for (index, replicas) in (0..).map(PgIndex).zip(groups) {
-            let in_sync: Vec<Member> = replicas.iter().filter_map(|device| self.present_life(*device)).collect();
+            let in_sync: Vec<Member> = replicas.iter().filter_map(|device| self.current_member(*device)).collect();
             let id = PgId { pool: id, index };
             let primary = replicas.first().copied();
             match self.pgs.get(id) {
                 None => {
                     let config = ServingSet { epoch: Epoch(1), primary, in_sync, volatility: VolatilityId(1) };
-                    let (since, holders, forgot) = (Revision(0), Vec::new(), BTreeSet::new());
-                    self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving: None, holders, forgot });
+                    let (since, holders, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
+                    self.pgs.put(Pg {
+                        id,
+                        replicas,
+                        config,
+                        since,
+                        forced: false,
+                        leaving: None,
+                        holders,
+                        lost_unflushed,
+                    });
                 }
                 Some(_) => {
-                    self.open_epoch_on(id, replicas.into(), in_sync, primary);
-                    self.activated_by_choice(id);
+                    self.open_epoch_with_assignment(id, replicas.into(), in_sync, primary);
+                    self.activate_pg(id);
                 }
             }
         }
@@ -275,7 +292,7 @@ impl State {
     }
 
     /// Returns the membership of a device in its current incarnation.
-    pub(super) fn present_life(&self, device: DeviceId) -> Option<Member> {
+    pub(super) fn current_member(&self, device: DeviceId) -> Option<Member> {
         let device = self.devices.get(device)?;
         Some(Member { device: device.id, sds: device.sds, incarnation: device.incarnation })
     }
@@ -294,26 +311,27 @@ impl State {
             .map(|proposal| {
                 let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
                 if proposal.activate {
-                    let verdict = self.may_propose(sds, id, proposal.expected_epoch).map(drop);
+                    let verdict = self.check_proposer(sds, id, proposal.expected_epoch).map(drop);
                     if verdict.is_ok() {
-                        self.activated_by_choice(id);
-                        self.call_off_to_lost(id);
+                        self.activate_pg(id);
+                        self.cancel_move_if_target_down(id);
                     }
-                    return self.result(id, verdict);
+                    return self.proposal_result(id, verdict);
                 }
                 if proposal.lost_writes_device_id != 0 {
-                    let verdict = self.exclude_older(sds, id, proposal);
-                    return self.result(id, verdict);
+                    let verdict = self.exclude_rolled_back_replica(sds, id, proposal);
+                    return self.proposal_result(id, verdict);
                 }
-                let verdict = self.proposed(sds, id, proposal);
+                let verdict = self.check_proposal(sds, id, proposal);
                 if let Ok((in_sync, primary)) = &verdict {
                     let before = self.pgs.get(id).map_or(0, |pg| pg.config.in_sync.len());
-                    let swaps = self.takes_in(id, in_sync);
-                    let (homes, in_sync, primary) = self.after_arrival(id, in_sync, *primary, &mut primaries);
+                    let swaps = self.adds_replica(id, in_sync);
+                    let (assignment, in_sync, primary) =
+                        self.config_after_proposal(id, in_sync, *primary, &mut primaries);
                     let swaps = swaps && in_sync.len() >= before;
-                    self.open_epoch_on(id, homes, in_sync, Some(primary));
+                    self.open_epoch_with_assignment(id, assignment, in_sync, Some(primary));
                     if swaps {
-                        self.activated_by_choice(id);
+                        self.activate_pg(id);
                     }
                     // The force-promoted primary is serving, so it has made its data consistent.
                     let expected = Epoch(proposal.expected_epoch);
@@ -321,25 +339,29 @@ impl State {
                         self.pgs.update(id, |pg| pg.forced = false);
                     }
                 }
-                self.result(id, verdict.map(drop))
+                self.proposal_result(id, verdict.map(drop))
             })
             .collect();
         Ok(Answer::Reconfigured(proto::Reconfigured { results }))
     }
 
-    pub(super) fn reconfigure_pgs_deed(&self, reconfigure: &proto::ReconfigurePgs) -> Deed {
+    pub(super) fn reconfigure_pgs_event(&self, reconfigure: &proto::ReconfigurePgs) -> AuditEvent {
         let object = self.sds_label(SdsId(reconfigure.sds_id));
-        match self.older_copies(reconfigure) {
-            Some(what) => Deed::new("device.older", object.clone(), what).severe(Severity::Critical),
+        match self.describe_rolled_back_replicas(reconfigure) {
+            Some(what) => AuditEvent::new("device.older", object.clone(), what).with_severity(Severity::Critical),
             None => {
-                let what = format!("{}{}", self.copies_moved(), self.who_is_not_heard(reconfigure));
-                Deed::new("pg.reconfigure", object.clone(), what)
+                let what = format!(
+                    "{}{}",
+                    self.describe_in_sync_changes(),
+                    self.describe_unreachable_secondaries(reconfigure)
+                );
+                AuditEvent::new("pg.reconfigure", object.clone(), what)
             }
         }
         .by(object)
     }
 
-    fn result(&self, id: PgId, verdict: Result<(), String>) -> proto::ProposalResult {
+    fn proposal_result(&self, id: PgId, verdict: Result<(), String>) -> proto::ProposalResult {
         proto::ProposalResult {
             accepted: verdict.is_ok(),
             why: verdict.err().unwrap_or_default(),
@@ -348,19 +370,19 @@ impl State {
     }
 
     /// Activates a PG's configuration, so that replicas outside it can no longer be chosen (S11).
-    pub(super) fn activated_by_choice(&mut self, id: PgId) {
+    pub(super) fn activate_pg(&mut self, id: PgId) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
             self.pgs.update(id, Pg::activate);
         }
     }
 
-    fn takes_in(&self, id: PgId, in_sync: &[Member]) -> bool {
+    fn adds_replica(&self, id: PgId, in_sync: &[Member]) -> bool {
         let Some(pg) = self.pgs.get(id) else { return false };
         in_sync.iter().any(|member| !pg.config.in_sync.contains(member))
     }
 
     /// Returns the PG if `sds` hosts its live primary and `expected_epoch` is current.
-    pub(super) fn may_propose(&self, sds: SdsId, id: PgId, expected_epoch: u64) -> Result<&Pg, String> {
+    pub(super) fn check_proposer(&self, sds: SdsId, id: PgId, expected_epoch: u64) -> Result<&Pg, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let config = &pg.config;
         if config.epoch != Epoch(expected_epoch) {
@@ -377,34 +399,36 @@ impl State {
 
     /// Returns the assignment, in-sync set and primary that result from an accepted proposal. Once all other replicas
     /// are in sync, the source of a move leaves, and hands over the primary role if it has it.
-    fn after_arrival(
+    fn config_after_proposal(
         &self,
         id: PgId,
         in_sync: &[Member],
         primary: DeviceId,
         primaries: &mut Option<PrimaryCounts>,
-    ) -> (Homes, Vec<Member>, DeviceId) {
+    ) -> (ReplicaAssignment, Vec<Member>, DeviceId) {
         let Some(pg) = self.pgs.get(id) else { return (Vec::new().into(), in_sync.to_vec(), primary) };
-        let Some(homes) = pg.arrived(in_sync) else { return (pg.homes(), in_sync.to_vec(), primary) };
+        let Some(assignment) = pg.assignment_if_move_complete(in_sync) else {
+            return (pg.assignment(), in_sync.to_vec(), primary);
+        };
         let stays: Vec<Member> =
-            in_sync.iter().copied().filter(|member| homes.replicas.contains(&member.device)).collect();
+            in_sync.iter().copied().filter(|member| assignment.replicas.contains(&member.device)).collect();
         if stays.iter().any(|member| member.device == primary) {
-            return (homes, stays, primary);
+            return (assignment, stays, primary);
         }
         let primaries = primaries.get_or_insert_with(|| self.primary_counts());
         let alive: Vec<Member> = stays.iter().copied().filter(|member| self.is_alive(member)).collect();
-        match self.successor(&alive, primaries) {
+        match self.pick_next_primary(&alive, primaries) {
             Some(next) => {
                 count_move(primaries, Some(primary), Some(next));
-                (homes, stays, next)
+                (assignment, stays, next)
             }
-            None => (pg.homes(), in_sync.to_vec(), primary),
+            None => (pg.assignment(), in_sync.to_vec(), primary),
         }
     }
 
     /// Returns the proposed in-sync set and primary, or the reason why the proposal is rejected.
-    fn proposed(&self, sds: SdsId, id: PgId, raw: &proto::Proposal) -> Result<(Vec<Member>, DeviceId), String> {
-        let pg = self.may_propose(sds, id, raw.expected_epoch)?;
+    fn check_proposal(&self, sds: SdsId, id: PgId, raw: &proto::Proposal) -> Result<(Vec<Member>, DeviceId), String> {
+        let pg = self.check_proposer(sds, id, raw.expected_epoch)?;
         let config = &pg.config;
         let in_sync: Vec<Member> = raw
             .in_sync
@@ -430,7 +454,7 @@ impl State {
                 return Err(format!("epoch {} is not activated, so no replica can have joined", config.epoch));
             }
             // A joining replica is valid only in the incarnation that was resynced (S2).
-            if self.present_life(member.device) != Some(*member) || !self.is_alive(member) {
+            if self.current_member(member.device) != Some(*member) || !self.is_alive(member) {
                 return Err(format!("{member} is down or not the device's current incarnation"));
             }
         }
@@ -446,19 +470,19 @@ impl State {
     }
 
     /// Checks that the caller is the registered process of the SDS.
-    pub(super) fn registered_process(&self, sds: SdsId, raw: &[u8]) -> Result<ProcessId, Refusal> {
+    pub(super) fn registered_process(&self, sds: SdsId, raw: &[u8]) -> Result<ProcessId, CommandRejection> {
         let object = format!("sds {sds}");
         let process = validate::process(&object, raw)?;
         let row = self.sds.get(sds);
-        let row = row.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "no server has this id"))?;
+        let row = row.ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, &object, "no server has this id"))?;
         if row.registration.as_ref().is_some_and(Registration::is_void) {
             let what = "the cluster was restored from a backup; register again first";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if row.runs(process) {
             Ok(process)
         } else {
-            Err(Refusal::new(
+            Err(CommandRejection::new(
                 ErrorCode::Stale,
                 object,
                 format!("process {process} is not the one that registered last"),

@@ -11,10 +11,10 @@ use pflex_proto::{
 };
 
 use super::{
-    Context, Effect, Refusal,
-    audit::{Deed, labels::counted},
+    CommandRejection, Context, Effect,
+    audit::{AuditEvent, labels::counted},
     created,
-    cut::Beginning,
+    cut::StagedBarrier,
     done,
     double::listed,
     validate,
@@ -23,8 +23,8 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        limits::{MAX_CUT_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
-        model::{Calendar, CutId, Minute, Policy, PolicyId, Purpose, Severity, Tick, Volume},
+        limits::{MAX_BARRIER_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
+        model::{BarrierId, BarrierPurpose, Calendar, Minute, Policy, PolicyId, Severity, Tick, Volume},
     },
 };
 
@@ -35,11 +35,11 @@ const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 
 /// Why a volume cannot have a scheduled snapshot now.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Obstacle {
+pub struct SnapshotObstacle {
     /// Cause and remedy.
     pub why: String,
     /// Whether the obstacle persists until an operator acts.
-    pub is_lasting: bool,
+    pub is_persistent: bool,
 }
 
 impl State {
@@ -58,12 +58,12 @@ impl State {
         self.policies.values().find(|policy| policy.name == name)
     }
 
-    fn named_policy(&self, name: &str) -> Result<&Policy, Refusal> {
+    fn named_policy(&self, name: &str) -> Result<&Policy, CommandRejection> {
         self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 
     /// The volumes on a schedule.
-    pub fn followers(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
+    pub fn volumes_on_policy(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
         self.volumes.values().filter(move |volume| volume.policy == Some(policy))
     }
 
@@ -75,8 +75,8 @@ impl State {
             self.policies.update(id, |row| *row = policy);
             return created(id.0, true);
         }
-        let CutId(id) = self.next_cut();
-        self.policies.put(Policy { id: PolicyId(id), last: Minute::of(context.log_time), ..policy });
+        let BarrierId(id) = self.next_barrier_id();
+        self.policies.put(Policy { id: PolicyId(id), last: Minute::containing(context.log_time), ..policy });
         created(id, false)
     }
 
@@ -85,10 +85,10 @@ impl State {
     /// # Errors
     /// The refusal that the command would get.
     pub fn preview_policy(&self, set: &proto::SetPolicy) -> Result<Policy, proto::Error> {
-        self.checked_policy(set).map_err(Refusal::into_error)
+        self.checked_policy(set).map_err(CommandRejection::into_error)
     }
 
-    fn checked_policy(&self, set: &proto::SetPolicy) -> Result<Policy, Refusal> {
+    fn checked_policy(&self, set: &proto::SetPolicy) -> Result<Policy, CommandRejection> {
         let old = self.policy_by_name(&set.name);
         let name = match old {
             Some(policy) if set.must_be_new => return Err(validate::exists("schedule", &policy.name)),
@@ -136,30 +136,30 @@ impl State {
         Ok(Policy { id, name, every_minutes: set.every_minutes, keep: set.keep.clone(), last, calendar })
     }
 
-    pub(super) fn set_policy_deed(set: &proto::SetPolicy) -> Deed {
+    pub(super) fn set_policy_event(set: &proto::SetPolicy) -> AuditEvent {
         let keep = set.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let mut what = format!("takes a snapshot every {} and keeps {keep}", format_minutes(set.every_minutes));
         if let Some(Ok(calendar)) = set.calendar.as_ref().map(|it| Calendar::parse(&it.at, &it.on, &it.time_zone)) {
             what += format!("; at {} {} {}", calendar.at(), calendar.time_zone, calendar.on()).trim_end();
         }
-        Deed::new("schedule.set", format!("schedule {}", set.name), what)
+        AuditEvent::new("schedule.set", format!("schedule {}", set.name), what)
     }
 
     /// Deletes a schedule. Its snapshots remain as ordinary snapshots.
     pub(super) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
-        let followers: Vec<VolumeId> = self.followers(id).map(|volume| volume.id).collect();
+        let followers: Vec<VolumeId> = self.volumes_on_policy(id).map(|volume| volume.id).collect();
         followers.into_iter().for_each(|volume| self.volumes.update(volume, |volume| volume.policy = None));
         self.policies.remove(id);
         done(id.0)
     }
 
-    pub(super) fn delete_policy_deed(delete: &proto::DeletePolicy) -> Deed {
-        Deed::new("schedule.delete", format!("schedule {}", delete.name), "deleted; its snapshots stay")
+    pub(super) fn delete_policy_event(delete: &proto::DeletePolicy) -> AuditEvent {
+        AuditEvent::new("schedule.delete", format!("schedule {}", delete.name), "deleted; its snapshots stay")
     }
 
     /// Assigns a volume to a schedule, or unassigns it if the schedule name is empty.
-    pub(super) fn follow_policy(&mut self, follow: &proto::FollowPolicy) -> Effect {
+    pub(super) fn assign_policy(&mut self, follow: &proto::FollowPolicy) -> Effect {
         let volume = self.named_volume(&follow.volume)?;
         let (id, frozen, object) = (volume.id, volume.frozen, format!("volume {}", volume.name));
         if follow.policy.is_empty() {
@@ -169,21 +169,21 @@ impl State {
         let policy = self.named_policy(&follow.policy)?.id;
         if frozen {
             let what = "it is a read-only snapshot; only writable volumes can be on a schedule";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        if self.followers(policy).filter(|other| other.id != id).count() >= MAX_CUT_VOLUMES {
-            return Err(validate::limit(object, MAX_CUT_VOLUMES, "volumes of one schedule"));
+        if self.volumes_on_policy(policy).filter(|other| other.id != id).count() >= MAX_BARRIER_VOLUMES {
+            return Err(validate::limit(object, MAX_BARRIER_VOLUMES, "volumes of one schedule"));
         }
         self.volumes.update(id, |volume| volume.policy = Some(policy));
         done(id.get())
     }
 
-    pub(super) fn follow_policy_deed(follow: &proto::FollowPolicy) -> Deed {
+    pub(super) fn assign_policy_event(follow: &proto::FollowPolicy) -> AuditEvent {
         let what = match follow.policy.as_str() {
             "" => "removed from its schedule".to_owned(),
             policy => format!("added to schedule {policy}"),
         };
-        Deed::new("volume.schedule", format!("volume {}", follow.volume), what)
+        AuditEvent::new("volume.schedule", format!("volume {}", follow.volume), what)
     }
 
     /// Starts one snapshot barrier for all volumes of a schedule. A volume that cannot be snapshotted now is skipped
@@ -192,35 +192,35 @@ impl State {
         let (id, minute) = (PolicyId(run.policy_id), Minute(run.minute));
         let object = format!("schedule {id}");
         let Some(policy) = self.policies.get(id).cloned() else {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "it was deleted"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, "it was deleted"));
         };
         if minute <= policy.last {
-            return Err(Refusal::new(
+            return Err(CommandRejection::new(
                 ErrorCode::Stale,
                 object,
                 format!("its run of minute {} has already happened", minute.0),
             ));
         }
-        if policy.due(Minute::of(context.log_time)) != Some(minute) {
+        if policy.due(Minute::containing(context.log_time)) != Some(minute) {
             let what = format!("minute {} is not its latest due run", minute.0);
             return Err(validate::invalid(object, what));
         }
-        self.may_begin_cuts()?;
-        let mut beginning = Beginning::new(Purpose::Tick(Tick { policy: id, minute }));
-        for volume in self.followers(id) {
+        self.check_barriers_allowed()?;
+        let mut staged = StagedBarrier::new(BarrierPurpose::Tick(Tick { policy: id, minute }));
+        for volume in self.volumes_on_policy(id) {
             // Ignore the error: the volume is skipped, and the event names it.
-            drop(beginning.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
+            drop(staged.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
         }
-        let has_room = beginning.has_room(self).is_ok();
+        let has_room = staged.check_volume_limits(self).is_ok();
         self.policies.update(id, |policy| policy.last = minute);
-        if beginning.is_empty() || !has_room {
+        if staged.is_empty() || !has_room {
             return done(id.0);
         }
-        let cut = self.begin(context, beginning);
-        created(cut.0, false)
+        let barrier = self.commit_staged_barrier(context, staged);
+        created(barrier.0, false)
     }
 
-    pub(super) fn run_tick_deed(&self, run: &proto::RunTick) -> Deed {
+    pub(super) fn run_tick_event(&self, run: &proto::RunTick) -> AuditEvent {
         let id = PolicyId(run.policy_id);
         let (name, missed) = self.policies.changes().find(|(changed, ..)| *changed == id).map_or_else(
             || (id.to_string(), 0),
@@ -230,9 +230,9 @@ impl State {
                 (self.policies.get(id).map_or_else(String::new, |policy| policy.name.clone()), now - before - 1)
             },
         );
-        let begun = self.cuts.changes().find_map(|(cut, before, _)| before.is_none().then_some(cut));
+        let begun = self.barriers.changes().find_map(|(barrier, before, _)| before.is_none().then_some(barrier));
         let (taken, left): (Vec<&Volume>, Vec<&Volume>) =
-            self.followers(id).partition(|volume| begun.is_some() && volume.cut == begun);
+            self.volumes_on_policy(id).partition(|volume| begun.is_some() && volume.barrier == begun);
         let mut what = format!("snapshots of {} are being taken", counted(taken.len(), "volume"));
         if !left.is_empty() {
             let names: Vec<String> = left.iter().map(|volume| volume.name.clone()).collect();
@@ -242,17 +242,17 @@ impl State {
             what = format!("{what}; missed {}", counted(usize::try_from(missed).unwrap_or(usize::MAX), "earlier run"));
         }
         let severity = if left.is_empty() && missed == 0 { Severity::Info } else { Severity::Warning };
-        Deed::new("schedule.tick", format!("schedule {name}"), what).severe(severity)
+        AuditEvent::new("schedule.tick", format!("schedule {name}"), what).with_severity(severity)
     }
 
     /// Deletes the oldest snapshots of `volumes` that exceed each retention level after `tick`. Snapshots that are
     /// mapped, writable, protected or being copied are left for a later run.
-    pub(super) fn let_surplus_go(&mut self, context: Context, tick: Tick, volumes: &[VolumeId]) {
+    pub(super) fn prune_snapshots(&mut self, context: Context, tick: Tick, volumes: &[VolumeId]) {
         let Some(policy) = self.policies.get(tick.policy) else { return };
         let volumes = volumes.iter().filter_map(|id| self.volumes.get(*id));
         let surplus: Vec<VolumeId> = volumes
-            .flat_map(|volume| self.surplus_of_tick(policy, tick.minute, volume))
-            .filter(|snapshot| self.is_free_to_go(context.log_time, context.wall_time_ms, snapshot))
+            .flat_map(|volume| self.snapshots_to_prune(policy, tick.minute, volume))
+            .filter(|snapshot| self.is_prunable(context.log_time, context.wall_time_ms, snapshot))
             .map(|snapshot| snapshot.id)
             .collect();
         surplus.into_iter().for_each(|id| drop(self.volumes.remove(id)));
@@ -260,7 +260,7 @@ impl State {
 
     /// Returns the volume's snapshots that exceed the retention once `tick` has taken its snapshot. Not all may be
     /// deletable.
-    pub fn surplus_of_tick(&self, policy: &Policy, tick: Minute, volume: &Volume) -> Vec<&Volume> {
+    pub fn snapshots_to_prune(&self, policy: &Policy, tick: Minute, volume: &Volume) -> Vec<&Volume> {
         let mut taken: Vec<(Minute, &Volume)> = self
             .snapshots_of(volume)
             .filter_map(|snapshot| Some((snapshot.tick.filter(|of| of.policy == policy.id)?.minute, snapshot)))
@@ -277,25 +277,25 @@ impl State {
     }
 
     /// Whether a schedule may delete this snapshot now.
-    pub fn is_free_to_go(&self, now: LogTime, wall_ms: u64, snapshot: &Volume) -> bool {
+    pub fn is_prunable(&self, now: LogTime, wall_ms: u64, snapshot: &Volume) -> bool {
         snapshot.frozen
-            && self.not_being_cut(snapshot).is_ok()
+            && self.check_no_open_barrier(snapshot).is_ok()
             && self.mappings_of(snapshot.id).next().is_none()
-            && !snapshot.protected.is_some_and(|protected| protected.holds(now, wall_ms))
+            && !snapshot.protected.is_some_and(|protected| protected.is_in_effect(now, wall_ms))
     }
 
     /// Returns why a snapshot with this name would be refused now, or `None` if it can be taken.
-    pub fn snapshot_obstacle(&self, volume: &Volume, name: &str) -> Option<Obstacle> {
-        let mut beginning = Beginning::new(Purpose::Snapshots);
-        let checked = self.may_begin_cuts().and_then(|()| beginning.add(self, volume, name));
-        let refusal = checked.and_then(|()| beginning.has_room(self)).err()?;
+    pub fn snapshot_obstacle(&self, volume: &Volume, name: &str) -> Option<SnapshotObstacle> {
+        let mut staged = StagedBarrier::new(BarrierPurpose::Snapshots);
+        let checked = self.check_barriers_allowed().and_then(|()| staged.add(self, volume, name));
+        let refusal = checked.and_then(|()| staged.check_volume_limits(self)).err()?;
         let is_full = self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
         let why = if is_full {
             format!("the limit of {MAX_SNAPSHOTS_PER_VOLUME} snapshots is reached; delete some of its snapshots")
         } else {
             refusal.what
         };
-        Some(Obstacle { why, is_lasting: is_full || refusal.code != ErrorCode::Precondition })
+        Some(SnapshotObstacle { why, is_persistent: is_full || refusal.code != ErrorCode::Precondition })
     }
 }
 

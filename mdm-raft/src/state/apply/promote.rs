@@ -8,7 +8,7 @@
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, Revision};
 
-use super::{Context, Effect, Refusal, audit::Deed, done, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -19,9 +19,9 @@ use crate::{
 
 impl State {
     pub(super) fn freeze_pg(&mut self, context: Context, freeze: &proto::FreezePg) -> Effect {
-        let id = self.group_named(&freeze.pool, freeze.index)?.id;
+        let id = self.named_pg(&freeze.pool, freeze.index)?.id;
         let device = DeviceId(freeze.device_id);
-        self.promotable(id, device)?;
+        self.check_promotable(id, device)?;
         match self.freeze_of(id) {
             Some(before) if before.device == device => return done(u64::from(device.get())),
             Some(before) => {
@@ -30,7 +30,7 @@ impl State {
                          unfreeze`",
                     before.device
                 );
-                return Err(Refusal::new(ErrorCode::Precondition, format!("pg {id}"), what));
+                return Err(CommandRejection::new(ErrorCode::Precondition, format!("pg {id}"), what));
             }
             None => {}
         }
@@ -41,68 +41,70 @@ impl State {
         done(u64::from(device.get()))
     }
 
-    pub(super) fn freeze_pg_deed(&self, freeze: &proto::FreezePg) -> Deed {
-        let object = self.group_label(&freeze.pool, freeze.index);
+    pub(super) fn freeze_pg_event(&self, freeze: &proto::FreezePg) -> AuditEvent {
+        let object = self.pg_label(&freeze.pool, freeze.index);
         let what = format!(
             "frozen for a forced promotion of the replica on device {}; pool {} issues no IO tokens meanwhile",
             freeze.device_id, freeze.pool
         );
-        Deed::new("pg.freeze", object, what).severe(Severity::Critical)
+        AuditEvent::new("pg.freeze", object, what).with_severity(Severity::Critical)
     }
 
     /// Commits a forced promotion. The leader has waited for token expiry or has proof of death; all else is checked
     /// again.
     pub(super) fn promote_pg(&mut self, promote: &proto::PromotePg) -> Effect {
-        let id = self.group_named(&promote.pool, promote.index)?.id;
+        let id = self.named_pg(&promote.pool, promote.index)?.id;
         let device = DeviceId(promote.device_id);
         validate::text(&format!("pg {id}"), "reason", &promote.why_safe)?;
         let waited = Freeze { device, at: Revision(promote.frozen_at) };
         if self.freeze_of(id) != Some(waited) {
             let what = format!("it is not frozen for device {device}, or was frozen again since; freeze it first");
-            return Err(Refusal::new(ErrorCode::Precondition, format!("pg {id}"), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("pg {id}"), what));
         }
-        self.promotable(id, device)?;
-        let Some(member) = self.present_life(device) else { return done(0_u64) };
+        self.check_promotable(id, device)?;
+        let Some(member) = self.current_member(device) else { return done(0_u64) };
         let in_sync = vec![member];
-        let homes = match self.pgs.get(id) {
-            Some(pg) if pg.newcomer() == Some(device) => pg.places().collect::<Vec<_>>().into(),
-            Some(pg) => pg.newcomer().map_or_else(|| pg.homes(), |newcomer| pg.without_newcomer(newcomer)),
+        let assignment = match self.pgs.get(id) {
+            Some(pg) if pg.move_target() == Some(device) => pg.final_replicas().collect::<Vec<_>>().into(),
+            Some(pg) => {
+                pg.move_target().map_or_else(|| pg.assignment(), |move_target| pg.without_move_target(move_target))
+            }
             None => return done(0_u64),
         };
-        self.open_epoch_on(id, homes, in_sync, Some(device));
-        self.activated_by_choice(id);
+        self.open_epoch_with_assignment(id, assignment, in_sync, Some(device));
+        self.activate_pg(id);
         self.pgs.update(id, |pg| pg.forced = true);
-        self.thaw(id);
+        self.clear_freeze(id);
         done(u64::from(device.get()))
     }
 
-    pub(super) fn promote_pg_deed(&self, promote: &proto::PromotePg) -> Deed {
-        let object = self.group_label(&promote.pool, promote.index);
+    pub(super) fn promote_pg_event(&self, promote: &proto::PromotePg) -> AuditEvent {
+        let object = self.pg_label(&promote.pool, promote.index);
         let what = format!(
             "forced promotion of the replica on {}: writes that only {} had are lost; {}",
             self.device_phrase(DeviceId(promote.device_id)),
-            self.given_up(),
+            self.previous_in_sync_devices(),
             promote.why_safe
         );
-        Deed::new("pg.promote", object, what).severe(Severity::Critical)
+        AuditEvent::new("pg.promote", object, what).with_severity(Severity::Critical)
     }
 
     pub(super) fn unfreeze_pg(&mut self, unfreeze: &proto::UnfreezePg) -> Effect {
-        let id = self.group_named(&unfreeze.pool, unfreeze.index)?.id;
+        let id = self.named_pg(&unfreeze.pool, unfreeze.index)?.id;
         if self.freeze_of(id).is_none() {
-            return Err(Refusal::new(ErrorCode::Precondition, format!("pg {id}"), "it is not frozen"));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("pg {id}"), "it is not frozen"));
         }
-        self.thaw(id);
+        self.clear_freeze(id);
         done(0_u64)
     }
 
-    pub(super) fn unfreeze_pg_deed(&self, unfreeze: &proto::UnfreezePg) -> Deed {
-        let object = self.group_label(&unfreeze.pool, unfreeze.index);
-        Deed::new("pg.unfreeze", object, "the forced promotion was cancelled").severe(Severity::Warning)
+    pub(super) fn unfreeze_pg_event(&self, unfreeze: &proto::UnfreezePg) -> AuditEvent {
+        let object = self.pg_label(&unfreeze.pool, unfreeze.index);
+        AuditEvent::new("pg.unfreeze", object, "the forced promotion was cancelled").with_severity(Severity::Warning)
     }
 
     /// Unfreezes a PG if it is frozen.
-    pub(super) fn thaw(&mut self, id: PgId) {
+    pub(super) fn clear_freeze(&mut self, id: PgId) {
         if self.freeze_of(id).is_some() {
             self.pools.update(id.pool, |pool| {
                 pool.frozen.remove(&id.index);
@@ -117,23 +119,25 @@ impl State {
 
     /// Returns whether every replica that may have served a PG is proven dead: its device has registered a newer
     /// incarnation, and only one process can have a device open (S8).
-    pub fn old_copies_are_dead(&self, pg: &Pg) -> bool {
-        pg.complete()
+    pub fn old_replicas_are_dead(&self, pg: &Pg) -> bool {
+        pg.complete_replicas()
             .iter()
             .all(|member| self.devices.get(member.device).is_some_and(|device| device.incarnation > member.incarnation))
     }
 
-    fn group_named(&self, pool: &str, index: u32) -> Result<&Pg, Refusal> {
+    fn named_pg(&self, pool: &str, index: u32) -> Result<&Pg, CommandRejection> {
         let pool: PoolId = self.named_pool(pool)?.id;
         let id = PgId { pool, index: PgIndex(index) };
         let object = format!("pg {id}");
-        self.pgs.get(id).ok_or_else(|| Refusal::new(ErrorCode::NotFound, object, "there is no such placement group"))
+        self.pgs
+            .get(id)
+            .ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, object, "there is no such placement group"))
     }
 
     /// Rejects a promotion that is unnecessary or impossible.
-    fn promotable(&self, id: PgId, device: DeviceId) -> Result<(), Refusal> {
+    fn check_promotable(&self, id: PgId, device: DeviceId) -> Result<(), CommandRejection> {
         let object = format!("pg {id}");
-        let refuse = |what: String| Err(Refusal::new(ErrorCode::Precondition, object.clone(), what));
+        let refuse = |what: String| Err(CommandRejection::new(ErrorCode::Precondition, object.clone(), what));
         if self.is_recovering() {
             return refuse(
                 "the cluster is recovering from a backup; run `pflex cluster end-recovery` first".to_owned(),

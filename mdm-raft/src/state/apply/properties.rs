@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 
 use pflex_proto::pb::EntityKind;
 
-use super::{Context, Effect, Refusal, audit::Deed, done, topology::in_use, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, done, topology::in_use, validate};
 use crate::{
     command::{Command, ErrorCode, PROPERTIES_VERSION, proto},
     state::{
@@ -29,7 +29,7 @@ impl State {
     pub(super) fn set_labels(&mut self, set: &proto::SetLabels) -> Effect {
         let kind = EntityKind::try_from(set.kind).unwrap_or_default();
         let mut row = self.named_properties(kind, &set.name)?;
-        let object = format!("{} {}", kind.word(), set.name);
+        let object = format!("{} {}", kind.label(), set.name);
         for (key, value) in &set.labels {
             let key = validate::name("label", key)?;
             if value.len() > MAX_LABEL_BYTES || value.contains(char::is_control) {
@@ -40,15 +40,19 @@ impl State {
         }
         row.labels.retain(|_, value| !value.is_empty());
         if row.labels.len().max(set.labels.len()) > MAX_LABELS {
-            return Err(Refusal::new(ErrorCode::Limit, object, format!("an object has at most {MAX_LABELS} labels")));
+            return Err(CommandRejection::new(
+                ErrorCode::Limit,
+                object,
+                format!("an object has at most {MAX_LABELS} labels"),
+            ));
         }
         self.put_properties(row)
     }
 
-    pub(super) fn set_labels_deed(set: &proto::SetLabels) -> Deed {
-        let kind = EntityKind::try_from(set.kind).unwrap_or_default().word();
+    pub(super) fn set_labels_event(set: &proto::SetLabels) -> AuditEvent {
+        let kind = EntityKind::try_from(set.kind).unwrap_or_default().label();
         let keys: Vec<&str> = set.labels.keys().map(String::as_str).collect();
-        Deed::new("label.set", format!("{kind} {}", set.name), format!("labels changed: {}", keys.join(", ")))
+        AuditEvent::new("label.set", format!("{kind} {}", set.name), format!("labels changed: {}", keys.join(", ")))
     }
 
     /// Sets a volume's access limit. Fails rather than downgrade a read-write mapping, so no token needs to be revoked.
@@ -65,9 +69,9 @@ impl State {
         self.put_properties(Properties { read_only: set.read_only, ..row })
     }
 
-    pub(super) fn set_access_limit_deed(set: &proto::SetAccessLimit) -> Deed {
+    pub(super) fn set_access_limit_event(set: &proto::SetAccessLimit) -> AuditEvent {
         let limit = if set.read_only { "read-only" } else { "read-write" };
-        Deed::new("volume.access-limit", format!("volume {}", set.volume), format!("its access limit is {limit}"))
+        AuditEvent::new("volume.access-limit", format!("volume {}", set.volume), format!("its access limit is {limit}"))
     }
 
     pub(super) fn map_volume_if(&mut self, context: Context, map: &proto::MapVolumeIf) -> Effect {
@@ -76,7 +80,7 @@ impl State {
         if map.exists.is_some_and(|expected| expected != exists) {
             let (code, is) = if exists { (ErrorCode::AlreadyExists, "already") } else { (ErrorCode::NotFound, "not") };
             let what = format!("it is {is} mapped to client {}", map.sdc);
-            return Err(Refusal::new(code, format!("volume {}", map.volume), what));
+            return Err(CommandRejection::new(code, format!("volume {}", map.volume), what));
         }
         if let Some(other) = self.mappings_of(volume).find(|other| map.exclusive && other.sdc != sdc) {
             let what =
@@ -103,8 +107,8 @@ impl State {
         self.sdc(mapping.sdc).map_or("", |sdc| &sdc.name)
     }
 
-    fn named_properties(&self, kind: EntityKind, name: &str) -> Result<Properties, Refusal> {
-        let of: Entity = self.entity(kind, name).ok_or_else(|| validate::not_found(kind.word(), name))?;
+    fn named_properties(&self, kind: EntityKind, name: &str) -> Result<Properties, CommandRejection> {
+        let of: Entity = self.entity(kind, name).ok_or_else(|| validate::not_found(kind.label(), name))?;
         Ok(self.properties.get(of).cloned().unwrap_or(Properties { of, labels: BTreeMap::new(), read_only: false }))
     }
 

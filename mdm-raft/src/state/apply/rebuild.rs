@@ -6,7 +6,7 @@ use pflex_proto::{
     rebuild::{RebuildMode, RebuildPolicy},
 };
 
-use super::{Effect, audit::Deed, done, validate};
+use super::{Effect, audit::AuditEvent, done, validate};
 use crate::{command::proto, state::State};
 
 impl State {
@@ -19,7 +19,7 @@ impl State {
         let policies: Vec<(PoolId, RebuildPolicy)> = pools
             .iter()
             .filter_map(|id| self.pools.get(*id))
-            .map(|pool| Ok((pool.id, changed(pool.rebuild, set)?)))
+            .map(|pool| Ok((pool.id, updated_policy(pool.rebuild, set)?)))
             .collect::<Result<_, _>>()?;
         for (id, policy) in policies {
             if self.pools.get(id).is_some_and(|pool| pool.rebuild != policy) {
@@ -29,15 +29,15 @@ impl State {
         done(0_u64)
     }
 
-    pub(super) fn set_rebuild_policy_deed(set: &proto::SetRebuildPolicy) -> Deed {
-        let what = super::rebuild::words(set);
+    pub(super) fn set_rebuild_policy_event(set: &proto::SetRebuildPolicy) -> AuditEvent {
+        let what = super::rebuild::describe_change(set);
         let object = if set.pool.is_empty() { "all pools".to_owned() } else { format!("pool {}", set.pool) };
-        Deed::new("rebuild.policy", object, what)
+        AuditEvent::new("rebuild.policy", object, what)
     }
 }
 
 /// Describes a policy change for the audit event.
-pub(super) fn words(set: &proto::SetRebuildPolicy) -> String {
+pub(super) fn describe_change(set: &proto::SetRebuildPolicy) -> String {
     let mut words = Vec::new();
     words.extend(set.paused.map(|paused| if paused { "paused".to_owned() } else { "resumed".to_owned() }));
     words.extend(set.mode.and_then(RebuildMode::from_number).map(|mode| format!("mode {mode}")));
@@ -50,14 +50,17 @@ pub(super) fn words(set: &proto::SetRebuildPolicy) -> String {
     format!("rebuild policy: {}", if words.is_empty() { "unchanged".to_owned() } else { words.join(", ") })
 }
 
-fn changed(before: RebuildPolicy, set: &proto::SetRebuildPolicy) -> Result<RebuildPolicy, super::Refusal> {
+fn updated_policy(
+    before: RebuildPolicy,
+    set: &proto::SetRebuildPolicy,
+) -> Result<RebuildPolicy, super::CommandRejection> {
     let refused = |what: String| validate::invalid("rebuild policy", what);
     let mut policy = before;
     if let Some(mode) = set.mode {
         policy.mode = RebuildMode::from_number(mode).ok_or_else(|| refused(format!("unknown mode {mode}")))?;
     }
     if let Some(bytes) = set.bytes_per_second {
-        let least = RebuildPolicy::LEAST_BYTES_PER_SECOND;
+        let least = RebuildPolicy::MIN_BYTES_PER_SECOND;
         if bytes > 0 && bytes < least {
             return Err(refused(format!(
                 "the rate must be at least {}/s, or 0 for no limit; got {}/s",

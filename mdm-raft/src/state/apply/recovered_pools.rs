@@ -13,7 +13,7 @@ use pflex_proto::{
     rebuild::RebuildPolicy,
 };
 
-use super::recovery::{devices_first, leave_behind};
+use super::recovery::{in_sync_devices_first, invalidate_incarnation};
 use crate::state::{
     State,
     limits::{MAX_COPIES, MAX_POOLS},
@@ -23,8 +23,8 @@ use crate::state::{
 impl State {
     /// Returns the devices that have in-sync replicas according to the reports but are missing from the restored state.
     pub fn unknown_devices(&self) -> BTreeSet<DeviceId> {
-        let choices = self.group_reports.keys().filter_map(|pg| self.choice_for(pg));
-        let named = choices.flat_map(|choice| choice.silent).map(|member| member.device);
+        let choices = self.pg_reports.keys().filter_map(|pg| self.choice_for(pg));
+        let named = choices.flat_map(|choice| choice.unreported).map(|member| member.device);
         named.filter(|device| !self.devices.contains(*device)).collect()
     }
 
@@ -47,9 +47,9 @@ impl State {
             first_pg_count: pg_count,
             write_policy: WritePolicy::Sync,
             used: true,
-            left_alone: false,
-            filling: None,
-            no_place: None,
+            rebalance_cancelled: false,
+            fullness: None,
+            placement_problem: None,
             frozen: BTreeMap::new(),
             rebuild: RebuildPolicy::default(),
             scrub: None,
@@ -87,7 +87,7 @@ impl State {
         let newest: BTreeMap<PgId, KnownConfig> =
             groups.iter().filter_map(|pg| Some((*pg, self.choice_for(*pg)?.newest))).collect();
         self.claim_devices(pool, &newest.values().flat_map(|known| &known.replicas).copied().collect());
-        let spare = self.apart(pool.id, self.devices_in(pool.id).into_iter());
+        let spare = self.in_distinct_fault_domains(pool.id, self.devices_in(pool.id).into_iter());
         // A PG with a move in progress reports one extra replica.
         let reported = newest.values().map(|known| known.replicas.len()).min().unwrap_or(0);
         let copies = reported.min(spare.len()).min(MAX_COPIES as usize);
@@ -96,17 +96,18 @@ impl State {
         }
         self.pools.update(pool.id, |pool| (pool.copies, pool.used) = (copies as u32, true));
         for id in groups {
-            let known = newest.get(&id).into_iter().flat_map(|known| devices_first(&known.in_sync, &known.replicas));
-            let mut replicas = self.apart(pool.id, known.chain(spare.iter().copied()));
+            let known =
+                newest.get(&id).into_iter().flat_map(|known| in_sync_devices_first(&known.in_sync, &known.replicas));
+            let mut replicas = self.in_distinct_fault_domains(pool.id, known.chain(spare.iter().copied()));
             replicas.truncate(copies);
-            let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.present_life(*it)).take(1).collect();
-            in_sync.iter_mut().for_each(leave_behind);
+            let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.current_member(*it)).take(1).collect();
+            in_sync.iter_mut().for_each(invalidate_incarnation);
             // Skip as far ahead as the PGs from the backup do.
             let (epoch, volatility) = (Epoch(Self::RESTORE_SKIP), VolatilityId(Self::RESTORE_SKIP));
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
-            let (since, holders, forgot) = (Revision(0), Vec::new(), BTreeSet::new());
-            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving: None, holders, forgot });
-            self.adopt(id);
+            let (since, holders, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
+            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving: None, holders, lost_unflushed });
+            self.adopt_reported_config(id);
         }
     }
 
@@ -117,7 +118,7 @@ impl State {
             let server = self.devices.get(*id).and_then(|device| self.sds.get(device.sds));
             if server.is_some_and(|server| server.domain == pool.domain) {
                 self.devices.update(*id, |device| {
-                    if device.pool.replace(pool.id) != Some(pool.id) && !device.lent {
+                    if device.pool.replace(pool.id) != Some(pool.id) && !device.drain_is_temporary {
                         device.draining = None;
                     }
                 });

@@ -11,7 +11,7 @@ use pflex_proto::ids::{
 };
 
 use super::{
-    Effect, Refusal, done,
+    CommandRejection, Effect, done,
     double::listed,
     validate::{self, invalid, not_found},
 };
@@ -20,23 +20,23 @@ use crate::{
     placement::FaultDomain,
     state::{
         State,
-        limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_GROUPS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_GROUPS},
-        model::{Cluster, GroupReports, KnownConfig, Pg, Sds, Volume, VolumeData},
-        recovery::{Choice, choose, devices_of, still_counts},
+        limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
+        model::{Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
+        recovery::{ReplicaChoice, choose, devices_of, is_still_valid},
         rows::cluster::ConfigRow,
     },
 };
 
 /// The PG count that a device's store uses for a pool.
 #[derive(Clone, Copy)]
-struct Sorted {
+struct StorePgCount {
     pool: PoolId,
     pg_count: u32,
 }
 
-impl Sorted {
+impl StorePgCount {
     /// Returns the PG count for `pool`, or 0 if the device did not report one.
-    fn of(self, pool: PoolId) -> u32 {
+    fn for_pool(self, pool: PoolId) -> u32 {
         if pool == self.pool { self.pg_count } else { 0 }
     }
 }
@@ -44,7 +44,7 @@ impl Sorted {
 impl State {
     /// Records one part of a device's report of its state before the restore. Ignores devices that are no longer
     /// awaited.
-    pub(super) fn report_groups(&mut self, report: &proto::ReportGroups) -> Effect {
+    pub(super) fn report_pgs(&mut self, report: &proto::ReportGroups) -> Effect {
         let object = format!("sds {}", report.sds);
         let sds = self.sds_registering_as(&report.sds).ok_or_else(|| not_found("sds", &report.sds))?.id;
         let process = validate::process(&object, &report.process_id)?;
@@ -55,10 +55,10 @@ impl State {
                 "its report is for cluster generation {}, but the cluster is at generation {generation}",
                 report.generation
             );
-            return Err(Refusal::new(ErrorCode::ReportFirst, object, what));
+            return Err(CommandRejection::new(ErrorCode::ReportFirst, object, what));
         }
-        if report.groups.len() > MAX_REPORTED_GROUPS {
-            return Err(validate::limit(object, MAX_REPORTED_GROUPS, "placement groups in one report"));
+        if report.groups.len() > MAX_REPORTED_PGS {
+            return Err(validate::limit(object, MAX_REPORTED_PGS, "placement groups in one report"));
         }
         if report.vtrees.len() > MAX_REPORTED_VOLUMES {
             return Err(validate::limit(object, MAX_REPORTED_VOLUMES, "volumes in one report"));
@@ -68,43 +68,43 @@ impl State {
         let device = match known {
             Some(device) if device.sds != sds => {
                 let what = format!("device {} belongs to server {}", device.id, device.sds);
-                return Err(Refusal::new(ErrorCode::Precondition, object, what));
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
             }
             Some(device) if incarnation < device.incarnation => {
                 let what =
                     format!("incarnation {incarnation} of device {} is older than {}", device.id, device.incarnation);
-                return Err(Refusal::new(ErrorCode::Stale, object, what));
+                return Err(CommandRejection::new(ErrorCode::Stale, object, what));
             }
             Some(device) if !device.awaited => return done(device.id.get()),
             Some(device) => device.id,
             // A device added after the backup keeps its id.
-            None if self.is_of_after_the_backup(DeviceId(report.device_id)) => DeviceId(report.device_id),
+            None if self.is_device_newer_than_backup(DeviceId(report.device_id)) => DeviceId(report.device_id),
             None => return done(report.device_id),
         };
         let groups: Vec<(PgId, KnownConfig)> =
             report.groups.iter().map(|raw| known_config(&object, raw)).collect::<Result<_, _>>()?;
-        let sorted = Sorted { pool: PoolId(report.sorted_pool_id), pg_count: report.pg_count };
+        let sorted = StorePgCount { pool: PoolId(report.sorted_pool_id), pg_count: report.pg_count };
         let trees = self.reported_trees(&object, report)?;
-        let counts = self.counts_to_come(&object, sorted, &groups)?;
-        let groups = self.halves_of(groups, sorted, &counts);
+        let counts = self.required_pg_counts(&object, sorted, &groups)?;
+        let groups = self.reports_for_children(groups, sorted, &counts);
         let is_to_come = |pg: &PgId| {
             let placed = self.pgs_of(pg.pool).next().is_some();
             placed && counts.get(&pg.pool).is_some_and(|count| pg.index.get() < *count)
         };
-        let unknown = groups.iter().filter(|(pg, _)| !self.group_reports.contains(*pg) && !is_to_come(pg)).count();
-        if unknown > 0 && self.unknown_groups().count() + unknown > MAX_UNKNOWN_GROUPS {
-            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "placement groups that are not in the backup"));
+        let unknown = groups.iter().filter(|(pg, _)| !self.pg_reports.contains(*pg) && !is_to_come(pg)).count();
+        if unknown > 0 && self.unknown_pgs().count() + unknown > MAX_UNKNOWN_PGS {
+            return Err(validate::limit(object, MAX_UNKNOWN_PGS, "placement groups that are not in the backup"));
         }
         for (pool, count) in counts {
             while self.pools.get(pool).is_some_and(|pool| pool.pg_count < count) {
-                self.double(pool);
+                self.split_pool_once(pool);
             }
         }
         for (pg, known) in groups {
-            if !self.group_reports.contains(pg) {
-                self.group_reports.put(GroupReports { pg, base: None, by: BTreeMap::new() });
+            if !self.pg_reports.contains(pg) {
+                self.pg_reports.put(PgReports { pg, base: None, by: BTreeMap::new() });
             }
-            self.group_reports.update(pg, |reports| {
+            self.pg_reports.update(pg, |reports| {
                 // A retry from the same device reports the same configuration or a newer one.
                 let newer = reports.by.get(&device).is_none_or(|before| before.order() <= known.order());
                 if newer {
@@ -112,9 +112,9 @@ impl State {
                 }
             });
         }
-        self.note_trees(trees);
+        self.store_reported_trees(trees);
         self.recover_pool(sds, sorted.pool, sorted.pg_count);
-        self.find_data(report);
+        self.record_volumes_with_data(report);
         if report.last {
             self.devices.update(device, |device| device.reported_by = Some(process));
             self.reopen_if_complete(device);
@@ -124,7 +124,7 @@ impl State {
 
     /// Records which volumes a device has data for, even if the device was declared lost and reports after the
     /// recovery.
-    fn find_data(&mut self, report: &proto::ReportGroups) {
+    fn record_volumes_with_data(&mut self, report: &proto::ReportGroups) {
         let seeks = |volume: &&Volume| volume.data != VolumeData::Presumed;
         let trees = report.vtrees.iter().map(|tree| VtreeId(*tree));
         let found: Vec<VolumeId> =
@@ -142,7 +142,7 @@ impl State {
 
     /// Marks volumes that no device reported as missing, unless a device of their pool is absent or some device listed
     /// no volumes.
-    fn end_search_for_data(&mut self) {
+    fn mark_volumes_without_data(&mut self) {
         let named = self.cluster().is_some_and(|cluster| !cluster.volumes_unnamed);
         let away = self.devices.values().filter(|device| device.awaited && self.catalog_recovery().is_some());
         let incomplete: BTreeSet<PoolId> = away.filter_map(|device| device.pool).collect();
@@ -159,12 +159,12 @@ impl State {
     /// Returns the PG count that each reported pool must have. A higher count in the device's store means that the pool
     /// was split after the backup (S25). A device without replicas still reports the count for its own pool. After the
     /// recovery the counts can no longer change.
-    fn counts_to_come(
+    fn required_pg_counts(
         &self,
         object: &str,
-        sorted: Sorted,
+        sorted: StorePgCount,
         groups: &[(PgId, KnownConfig)],
-    ) -> Result<BTreeMap<PoolId, u32>, Refusal> {
+    ) -> Result<BTreeMap<PoolId, u32>, CommandRejection> {
         let pg_count = sorted.pg_count;
         if pg_count != 0 && (!pg_count.is_power_of_two() || pg_count > MAX_PGS_PER_POOL) {
             return Err(invalid(object, format!("its store has an invalid number of placement groups: {pg_count}")));
@@ -172,23 +172,23 @@ impl State {
         let mut counts = BTreeMap::new();
         let of_groups = groups.iter().map(|(pg, _)| pg.pool);
         for pool in of_groups.chain([sorted.pool]).filter_map(|pool| self.pools.get(pool)) {
-            self.is_sorted_by_now(object, pool, sorted.of(pool.id))?;
-            counts.insert(pool.id, pool.pg_count.max(sorted.of(pool.id)));
+            self.check_store_pg_count(object, pool, sorted.for_pool(pool.id))?;
+            counts.insert(pool.id, pool.pg_count.max(sorted.for_pool(pool.id)));
         }
         Ok(counts)
     }
 
     /// Copies each report from a device that missed a PG split to all children of the reported PG.
-    fn halves_of(
+    fn reports_for_children(
         &self,
         groups: Vec<(PgId, KnownConfig)>,
-        sorted: Sorted,
+        sorted: StorePgCount,
         counts: &BTreeMap<PoolId, u32>,
     ) -> Vec<(PgId, KnownConfig)> {
         let mut all = Vec::with_capacity(groups.len());
         for (pg, known) in groups {
             // A store without split support uses the pool's initial PG count.
-            let sorted = match sorted.of(pg.pool) {
+            let sorted = match sorted.for_pool(pg.pool) {
                 0 => self.pools.get(pg.pool).map_or(0, |pool| pool.first_pg_count),
                 count => count,
             };
@@ -203,7 +203,7 @@ impl State {
     }
 
     /// Returns whether an unknown device id may have been allocated between the backup and the restore.
-    pub(super) fn is_of_after_the_backup(&self, id: DeviceId) -> bool {
+    pub(super) fn is_device_newer_than_backup(&self, id: DeviceId) -> bool {
         self.device_ids_after_the_backup().is_some_and(|ids| ids.contains(&id.get())) && !self.devices.contains(id)
     }
 
@@ -215,12 +215,12 @@ impl State {
     }
 
     /// Rejects the registration of an SDS that has not reported the state of its devices from before the restore.
-    pub(super) fn has_reported(
+    pub(super) fn check_has_reported(
         &self,
         sds: &Sds,
         process: ProcessId,
         devices: impl Iterator<Item = DeviceId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandRejection> {
         let awaited = devices.filter_map(|id| self.devices.get(id)).filter(|device| device.awaited);
         let silent = awaited.filter(|device| device.reported_by != Some(process));
         let silent: Vec<String> = silent.map(|device| device.id.to_string()).collect();
@@ -232,12 +232,12 @@ impl State {
                  restart the server",
             silent.join(", ")
         );
-        Err(Refusal::new(ErrorCode::ReportFirst, format!("sds {}", sds.name), what))
+        Err(CommandRejection::new(ErrorCode::ReportFirst, format!("sds {}", sds.name), what))
     }
 
     /// Marks an SDS and its `opened` devices as present. Devices mapped to `true` came back empty, which voids their
     /// reports (S13).
-    pub(super) fn no_longer_awaited(&mut self, sds: SdsId, opened: &BTreeMap<DeviceId, bool>) {
+    pub(super) fn mark_present(&mut self, sds: SdsId, opened: &BTreeMap<DeviceId, bool>) {
         self.sds.update(sds, |sds| sds.awaited = false);
         for (id, emptied) in opened {
             let awaited = self.devices.get(*id).is_some_and(|device| device.awaited);
@@ -249,7 +249,7 @@ impl State {
                 self.forget_reports_of(*id);
             }
             if awaited && !self.is_recovering() {
-                self.leave_what_it_lost(*id);
+                self.exclude_stale_replicas(*id);
                 self.forget_reports_of(*id);
             }
         }
@@ -257,37 +257,37 @@ impl State {
 
     fn forget_reports_of(&mut self, device: DeviceId) {
         let rows: Vec<PgId> =
-            self.group_reports.values().filter(|row| row.by.contains_key(&device)).map(|row| row.pg).collect();
+            self.pg_reports.values().filter(|row| row.by.contains_key(&device)).map(|row| row.pg).collect();
         for pg in rows {
-            self.group_reports.update(pg, |reports| drop(reports.by.remove(&device)));
-            let forgotten = |row: &GroupReports| row.by.is_empty() && row.base.is_none();
-            if self.group_reports.get(pg).is_some_and(forgotten) {
-                self.group_reports.remove(pg);
+            self.pg_reports.update(pg, |reports| drop(reports.by.remove(&device)));
+            let forgotten = |row: &PgReports| row.by.is_empty() && row.base.is_none();
+            if self.pg_reports.get(pg).is_some_and(forgotten) {
+                self.pg_reports.remove(pg);
             }
         }
     }
 
     /// Handles a device that was declared lost and returns after the recovery. In PGs where its replica is no longer
     /// valid, its membership is set to a dead incarnation.
-    fn leave_what_it_lost(&mut self, device: DeviceId) {
+    fn exclude_stale_replicas(&mut self, device: DeviceId) {
         let lost: Vec<PgId> = self
             .pgs
             .values()
             .filter(|pg| pg.config.member(device).is_some())
-            .filter(|pg| !still_counts(self.group_reports.get(pg.id), device))
+            .filter(|pg| !is_still_valid(self.pg_reports.get(pg.id), device))
             .map(|pg| pg.id)
             .collect();
         for id in lost {
             let Some(pg) = self.pgs.get(id) else { continue };
             let (mut in_sync, primary) = (pg.config.in_sync.clone(), pg.config.primary);
-            in_sync.iter_mut().filter(|member| member.device == device).for_each(leave_behind);
+            in_sync.iter_mut().filter(|member| member.device == device).for_each(invalidate_incarnation);
             self.open_epoch(id, in_sync, primary);
             self.pgs.update(id, |pg| {
                 // A replica that lost data must not become a holder (S11).
                 let mut others = std::mem::take(&mut pg.holders);
                 others.retain(|holder| holder.device != device);
-                pg.carry_holders(others);
-                pg.drop_forgetful();
+                pg.update_holders(others);
+                pg.prune_lost_unflushed();
             });
         }
     }
@@ -299,30 +299,30 @@ impl State {
     }
 
     /// Returns the reported PGs that the restored state does not contain.
-    pub fn unknown_groups(&self) -> impl Iterator<Item = &GroupReports> {
-        self.group_reports.values().filter(|row| row.base.is_none() && !self.pgs.contains(row.pg))
+    pub fn unknown_pgs(&self) -> impl Iterator<Item = &PgReports> {
+        self.pg_reports.values().filter(|row| row.base.is_none() && !self.pgs.contains(row.pg))
     }
 
     /// Returns the reports received for a PG since the restore.
-    pub fn reports_of(&self, pg: PgId) -> Option<&GroupReports> {
-        self.group_reports.get(pg)
+    pub fn reports_of(&self, pg: PgId) -> Option<&PgReports> {
+        self.pg_reports.get(pg)
     }
 
     /// Returns the configuration that a PG would get if the recovery ended now.
-    pub fn choice_for(&self, pg: PgId) -> Option<Choice> {
-        choose(self.group_reports.get(pg)?, |device| self.devices.get(device).is_some_and(|device| !device.awaited))
+    pub fn choice_for(&self, pg: PgId) -> Option<ReplicaChoice> {
+        choose(self.pg_reports.get(pg)?, |device| self.devices.get(device).is_some_and(|device| !device.awaited))
     }
 
     /// Ends the recovery: each PG gets the newest reported configuration, with the replicas that are valid in it. Every
     /// SDS that has not reported must be declared lost by name.
     pub(super) fn end_recovery(&mut self, end: &proto::EndRecovery) -> Effect {
         let Some(cluster) = self.cluster().filter(|cluster| cluster.recovering).cloned() else {
-            return self.give_up_again(&end.without);
+            return self.end_wait_for_servers(&end.without);
         };
         if self.awaits_first_catalog() {
             let what = "no server has sent its catalog yet; start the servers (those of release 0.3.0 keep no catalog \
                  and need a backup)";
-            return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
         }
         let mut awaited = self.awaited_sds();
         let without: BTreeSet<&String> = end.without.iter().collect();
@@ -330,18 +330,18 @@ impl State {
             let sds = self.sds_by_name(name).ok_or_else(|| not_found("sds", name))?.id;
             if !awaited.remove(&sds) {
                 let what = "it has reported with all its devices; leave it out of --without";
-                return Err(Refusal::new(ErrorCode::Precondition, format!("sds {name}"), what));
+                return Err(CommandRejection::new(ErrorCode::Precondition, format!("sds {name}"), what));
             }
         }
         if !awaited.is_empty() {
             let missing: Vec<String> =
-                awaited.iter().map(|sds| format!("{} not reported", self.what_is_awaited(*sds))).collect();
+                awaited.iter().map(|sds| format!("{} not reported", self.describe_awaited_sds(*sds))).collect();
             let without: Vec<String> = awaited
                 .iter()
                 .filter_map(|sds| self.sds.get(*sds))
                 .map(|sds| format!("--without {}", sds.name))
                 .collect();
-            let volumes = match self.volumes_needing(&awaited).as_slice() {
+            let volumes = match self.volumes_depending_on(&awaited).as_slice() {
                 [] => String::new(),
                 names => format!(", and these volumes have data nowhere else: {}", listed(names)),
             };
@@ -351,17 +351,17 @@ impl State {
                 missing.join(", "),
                 without.join(" ")
             );
-            return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
         }
         // A report may have split a pool after a process without split support registered.
-        let doubled: Vec<PoolId> = self.pools.values().filter(|pool| pool.has_doubled()).map(|pool| pool.id).collect();
-        doubled.into_iter().try_for_each(|pool| self.all_follow(pool))?;
-        self.follow_known_trees()?;
-        // Must precede `adopt`, which treats the replicas of a never-used pool differently.
+        let doubled: Vec<PoolId> = self.pools.values().filter(|pool| pool.is_split()).map(|pool| pool.id).collect();
+        doubled.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
+        self.check_layer_support_for_reports()?;
+        // Must precede `adopt_reported_config`, which treats the replicas of a never-used pool differently.
         self.mark_reported_pools_used();
         let groups: Vec<PgId> = self.pgs.values().map(|pg| pg.id).collect();
         for pg in groups {
-            self.adopt(pg);
+            self.adopt_reported_config(pg);
         }
         self.place_recovered_pools();
         self.config.put(ConfigRow::Cluster(Cluster { recovering: false, ..cluster }));
@@ -369,15 +369,15 @@ impl State {
         let pools = self.pools.keys().collect();
         self.adopt_trees(&pools, &pools);
         self.raise_heads(&self.trees.keys().collect());
-        self.end_search_for_data();
+        self.mark_volumes_without_data();
         let all: BTreeSet<DeviceId> = self.devices.values().map(|device| device.id).collect();
-        self.settle_pgs(&all, &BTreeMap::new());
+        self.reconfigure_for_liveness(&all, &BTreeMap::new());
         let unused: Vec<PoolId> = self.pools.values().filter(|pool| !pool.used).map(|pool| pool.id).collect();
         for pool in unused {
             self.place_if_unplaced(pool);
         }
-        self.forget_what_is_settled();
-        self.forget_known_trees();
+        self.drop_settled_reports();
+        self.drop_reported_trees();
         done(0_u64)
     }
 
@@ -388,16 +388,16 @@ impl State {
     }
 
     /// Returns the volumes of all pools in which some PG has in-sync replicas only on `servers`.
-    fn volumes_needing(&self, servers: &BTreeSet<SdsId>) -> Vec<String> {
+    fn volumes_depending_on(&self, servers: &BTreeSet<SdsId>) -> Vec<String> {
         let is_there = |member: &Member| self.devices.get(member.device).is_some_and(|it| servers.contains(&it.sds));
-        let needs = |choice: Choice| choice.good.is_empty() && choice.silent.iter().any(is_there);
+        let needs = |choice: ReplicaChoice| choice.valid.is_empty() && choice.unreported.iter().any(is_there);
         let pools: BTreeSet<PoolId> =
             self.pgs.keys().filter(|pg| self.choice_for(*pg).is_some_and(needs)).map(|pg| pg.pool).collect();
         self.volumes.values().filter(|volume| pools.contains(&volume.pool)).map(|volume| volume.name.clone()).collect()
     }
 
     /// Returns the start of a message about a missing SDS: `server s3 (devices 4, 5) has`.
-    pub fn what_is_awaited(&self, sds: SdsId) -> String {
+    pub fn describe_awaited_sds(&self, sds: SdsId) -> String {
         let devices: Vec<String> =
             self.devices_of(sds).filter(|device| device.awaited).map(|device| device.id.to_string()).collect();
         let name = self.server_phrase(sds);
@@ -405,31 +405,36 @@ impl State {
     }
 
     /// Gives a PG the configuration chosen from its reports, with an epoch above every reported one.
-    pub(super) fn adopt(&mut self, id: PgId) {
+    pub(super) fn adopt_reported_config(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id).cloned() else { return };
         let Some(choice) = self.choice_for(id) else { return };
-        let reports = self.group_reports.get(id);
+        let reports = self.pg_reports.get(id);
         let said = || reports.into_iter().flat_map(|reports| reports.by.values());
         // A pool that never had volumes has no data, so its replicas are identical even if no device reported them.
         let untouched = said().next().is_none() && self.pools.get(id.pool).is_some_and(|pool| !pool.used);
         let epoch = said().map(|known| known.epoch).max().unwrap_or_default().max(pg.config.epoch);
         let volatility = said().map(|known| known.volatility).max().unwrap_or_default().max(pg.config.volatility);
         // A PG with a move in progress has one extra replica. Keep the in-sync replicas first.
-        let copies = pg.copies();
-        let replicas = if self.may_hold(id.pool, &choice.newest, copies) {
+        let copies = pg.replica_count();
+        let replicas = if self.is_usable_replica_set(id.pool, &choice.newest, copies) {
             choice.newest.replicas.clone()
         } else {
             let known = Some(&choice.newest).filter(|known| known.replicas.len() != copies);
             // The replica count was lowered after the backup: fill up with the backup's replicas.
             let more = pg.replicas.iter().copied().filter(|_| choice.newest.replicas.len() < copies);
             known
-                .map(|known| self.apart(id.pool, devices_first(&known.in_sync, &known.replicas).chain(more)))
+                .map(|known| {
+                    self.in_distinct_fault_domains(
+                        id.pool,
+                        in_sync_devices_first(&known.in_sync, &known.replicas).chain(more),
+                    )
+                })
                 .map(|apart| apart.into_iter().take(copies).collect::<Vec<_>>())
                 .filter(|apart| apart.len() == copies)
                 .unwrap_or_else(|| match pg.leaving {
                     None => pg.replicas.clone(),
                     Some(_) => self
-                        .apart(id.pool, devices_first(&pg.config.in_sync, &pg.replicas))
+                        .in_distinct_fault_domains(id.pool, in_sync_devices_first(&pg.config.in_sync, &pg.replicas))
                         .into_iter()
                         .take(copies)
                         .collect(),
@@ -439,15 +444,17 @@ impl State {
 
         let mut in_sync: Vec<Member> = match untouched {
             true => pg.config.in_sync.iter().filter(|member| here(&member.device)).copied().collect(),
-            false => choice.good.iter().filter(|device| here(device)).filter_map(|d| self.present_life(*d)).collect(),
+            false => {
+                choice.valid.iter().filter(|device| here(device)).filter_map(|d| self.current_member(*d)).collect()
+            }
         };
         if in_sync.is_empty() {
             // The PG is unavailable until one of the replicas that have not reported returns.
             in_sync = choice
-                .silent
+                .unreported
                 .iter()
                 .filter(|member| here(&member.device))
-                .filter_map(|m| self.awaited_life(m))
+                .filter_map(|m| self.awaited_member(m))
                 .collect();
         }
         if in_sync.is_empty() {
@@ -456,10 +463,10 @@ impl State {
             in_sync = named
                 .chain(replicas.iter().copied())
                 .filter(here)
-                .filter_map(|d| self.present_life(d))
+                .filter_map(|d| self.current_member(d))
                 .take(1)
                 .collect();
-            in_sync.iter_mut().for_each(leave_behind);
+            in_sync.iter_mut().for_each(invalidate_incarnation);
         }
         for member in &in_sync {
             // The member may name an incarnation newer than the backup's. The device must never go below it (S2).
@@ -469,7 +476,7 @@ impl State {
         self.pgs.update(id, |pg| {
             pg.replicas = replicas;
             pg.leaving = None;
-            pg.forgot.clear();
+            pg.lost_unflushed.clear();
             pg.config.epoch = epoch.next();
             pg.config.in_sync = in_sync;
             pg.config.primary = None;
@@ -477,13 +484,13 @@ impl State {
             pg.forced = false;
             pg.activate();
         });
-        self.prefer(id, choice.newest.primary);
+        self.keep_primary_if_alive(id, choice.newest.primary);
         let chosen = KnownConfig { epoch: choice.newest.epoch, ..choice.newest };
-        self.group_reports.update(id, |reports| reports.base = Some(chosen));
+        self.pg_reports.update(id, |reports| reports.base = Some(chosen));
     }
 
     /// Keeps the previous primary if it is alive and in sync.
-    fn prefer(&mut self, id: PgId, primary: Option<DeviceId>) {
+    fn keep_primary_if_alive(&mut self, id: PgId, primary: Option<DeviceId>) {
         let Some(pg) = self.pgs.get(id) else { return };
         let member = primary.and_then(|device| pg.config.member(device));
         if member.is_some_and(|member| self.is_alive(member)) {
@@ -492,13 +499,13 @@ impl State {
     }
 
     /// Returns a member that has not reported, in the newest known incarnation, or `None` if its device is unknown.
-    fn awaited_life(&self, member: &Member) -> Option<Member> {
+    fn awaited_member(&self, member: &Member) -> Option<Member> {
         let device = self.devices.get(member.device)?;
         Some(Member { sds: device.sds, incarnation: member.incarnation.max(device.incarnation), ..*member })
     }
 
     /// Returns whether a reported replica set is usable: `copies` devices of the pool, in distinct fault domains (I5).
-    fn may_hold(&self, pool: PoolId, known: &KnownConfig, copies: usize) -> bool {
+    fn is_usable_replica_set(&self, pool: PoolId, known: &KnownConfig, copies: usize) -> bool {
         let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
         let mut servers = BTreeSet::new();
         let fits = |id: &DeviceId, domains: &mut BTreeSet<FaultDomain>, servers: &mut BTreeSet<SdsId>| {
@@ -514,28 +521,32 @@ impl State {
     }
 
     /// Filters `devices` to those in the pool, keeping only the first of each fault domain (I5).
-    pub(super) fn apart(&self, pool: PoolId, devices: impl Iterator<Item = DeviceId>) -> Vec<DeviceId> {
+    pub(super) fn in_distinct_fault_domains(
+        &self,
+        pool: PoolId,
+        devices: impl Iterator<Item = DeviceId>,
+    ) -> Vec<DeviceId> {
         let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
         let of_pool = devices.filter(|id| self.devices.get(*id).is_some_and(|device| device.pool == Some(pool)));
-        of_pool.filter(|id| self.devices.get(*id).is_some_and(|d| domains.insert(self.domain_of(d)))).collect()
+        of_pool.filter(|id| self.devices.get(*id).is_some_and(|d| domains.insert(self.fault_domain_of(d)))).collect()
     }
 
     /// Drops all reports except those of PGs that still have no primary.
-    fn forget_what_is_settled(&mut self) {
+    fn drop_settled_reports(&mut self) {
         let awaited = |pg: &Pg| pg.config.primary.is_none();
         let settled: Vec<PgId> = self
-            .group_reports
+            .pg_reports
             .values()
             .filter(|row| self.pgs.get(row.pg).is_none_or(|pg| !awaited(pg)))
             .map(|row| row.pg)
             .collect();
         for pg in settled {
-            self.group_reports.remove(pg);
+            self.pg_reports.remove(pg);
         }
     }
 }
 
-pub(super) fn devices_first<'a>(
+pub(super) fn in_sync_devices_first<'a>(
     in_sync: &'a [Member],
     replicas: &'a [DeviceId],
 ) -> impl Iterator<Item = DeviceId> + 'a {
@@ -545,11 +556,11 @@ pub(super) fn devices_first<'a>(
 }
 
 /// Sets a membership to a dead incarnation: the device stays assigned, but never serves under this membership again.
-pub(super) fn leave_behind(member: &mut Member) {
+pub(super) fn invalidate_incarnation(member: &mut Member) {
     member.incarnation = Incarnation(member.incarnation.get().saturating_sub(1));
 }
 
-fn known_config(object: &str, raw: &proto::GroupReport) -> Result<(PgId, KnownConfig), Refusal> {
+fn known_config(object: &str, raw: &proto::GroupReport) -> Result<(PgId, KnownConfig), CommandRejection> {
     let most = MAX_COPIES as usize * 2;
     if raw.index >= MAX_PGS_PER_POOL || raw.in_sync.len() > most || raw.replica_device_ids.len() > most {
         return Err(invalid(object, format!("its report of placement group {}.{} is invalid", raw.pool_id, raw.index)));

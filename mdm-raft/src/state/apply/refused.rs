@@ -3,15 +3,15 @@
 //!
 //! Such a device may hold the last replica of a placement group (PG), which its SDS cannot know. So the SDS asks the
 //! MDM for permission to reinitialise it. Permission is granted once every PG on the device is served by another
-//! replica and no longer needs this one ([`State::needed_on`]). The check runs within one command. If two servers lose
+//! replica and no longer needs this one ([`State::pgs_depending_on`]). The check runs within one command. If two servers lose
 //! the same data at once, at most one gets permission, because a PG with both replicas out of service has no primary.
 //! An operator can override the check.
 
 use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 
 use super::{
-    Effect, Refusal,
-    audit::{Deed, labels::counted},
+    CommandRejection, Effect,
+    audit::{AuditEvent, labels::counted},
     done,
     pg::{Restart, Restarts},
     validate,
@@ -25,15 +25,15 @@ use crate::{
 };
 
 /// Maximum number of PGs listed in an answer.
-const NAMED: usize = 8;
+const MAX_LISTED_PGS: usize = 8;
 
 impl State {
     /// Returns a sentence suffix that says what will happen to a refused device.
-    pub fn refusal_outlook(&self, device: &Device) -> String {
-        if device.may_be_reset().is_err() {
+    pub fn describe_refused_device(&self, device: &Device) -> String {
+        if device.check_resettable().is_err() {
             return String::new();
         }
-        let answer = self.judge_refused(device, true);
+        let answer = self.answer_for_refused_device(device, true);
         if answer.empty {
             return "; no placement group needs its data, so it will be reinitialized empty within two minutes"
                 .to_owned();
@@ -52,24 +52,24 @@ impl State {
         validate::text(&object, "reason", &refuse.why)?;
         let device = self.device_refused_by(sds, &refuse.uuid, &refuse.path).ok_or_else(|| {
             let what = format!("server {sds} has no such device; check that the path names the right disk");
-            Refusal::new(ErrorCode::NotFound, &object, what)
+            CommandRejection::new(ErrorCode::NotFound, &object, what)
         })?;
         if device.alive {
-            return Err(Refusal::new(ErrorCode::Precondition, object, "it is in service"));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is in service"));
         }
         let id = device.id;
         if refuse.closed {
-            self.has_no_memory(id);
+            self.record_unflushed_writes_lost(id);
         }
         let Some(device) = self.devices.get(id) else { return done(id.get()) };
-        let answer = self.judge_refused(device, refuse.asks);
+        let answer = self.answer_for_refused_device(device, refuse.asks);
         let before = device.refused.clone();
         let now = DeviceRefusal {
             why: refuse.why.clone(),
             incomplete: refuse.incomplete,
-            given_up: before.as_ref().is_some_and(|refused| refused.given_up),
-            as_it_is: answer.as_it_is,
-            emptied: answer.empty || before.as_ref().is_some_and(|refused| refused.emptied),
+            discard_approved: before.as_ref().is_some_and(|refused| refused.discard_approved),
+            use_older_files: answer.as_it_is,
+            reinit_allowed: answer.empty || before.as_ref().is_some_and(|refused| refused.reinit_allowed),
         };
         if before.as_ref() != Some(&now) {
             self.devices.update(id, |device| device.refused = Some(now));
@@ -79,25 +79,25 @@ impl State {
 
     /// Records that a device was closed and lost its unflushed writes, which other replicas of a writeback pool may be
     /// waiting for (S14).
-    fn has_no_memory(&mut self, id: DeviceId) {
+    fn record_unflushed_writes_lost(&mut self, id: DeviceId) {
         let Some(life) = self.devices.get(id).map(|device| device.incarnation) else { return };
-        let ended = Restarts::from([(id, Restart { before: life, now: life, forgot: true })]);
-        self.settle_pgs(&[id].into(), &ended);
+        let ended = Restarts::from([(id, Restart { before: life, now: life, lost_unflushed: true })]);
+        self.reconfigure_for_liveness(&[id].into(), &ended);
     }
 
     /// Builds the audit event for a device that was refused or is being reinitialised.
-    pub(super) fn refuse_device_deed(&self) -> Option<Deed> {
+    pub(super) fn refuse_device_event(&self) -> Option<AuditEvent> {
         let (id, before, now) = self.devices.changes().next()?;
         let refused = now?.refused.as_ref()?;
         let was = before.and_then(|device| device.refused.as_ref());
-        let begins_anew = refused.emptied && !was.is_some_and(|refused| refused.emptied);
+        let begins_anew = refused.reinit_allowed && !was.is_some_and(|refused| refused.reinit_allowed);
         Some(match begins_anew {
-            true if refused.given_up => Deed::new(
+            true if refused.discard_approved => AuditEvent::new(
                 "device.emptied",
                 self.device_label(id),
                 format!("is reinitialized empty at an operator's request: {}", refused.why),
             ),
-            true => Deed::new(
+            true => AuditEvent::new(
                 "device.emptied",
                 self.device_label(id),
                 format!(
@@ -105,18 +105,20 @@ impl State {
                     refused.why
                 ),
             ),
-            false => {
-                Deed::new("device.refused", self.device_label(id), format!("is refused by its server: {}", refused.why))
-            }
+            false => AuditEvent::new(
+                "device.refused",
+                self.device_label(id),
+                format!("is refused by its server: {}", refused.why),
+            ),
         })
-        .map(|deed| deed.severe(Severity::Warning))
+        .map(|audit_event| audit_event.with_severity(Severity::Warning))
     }
 
     /// Returns the answer for a refused device. `asks` means that its SDS requests permission to reinitialise it.
-    pub fn judge_refused(&self, device: &Device, asks: bool) -> proto::DeviceRefused {
+    pub fn answer_for_refused_device(&self, device: &Device, asks: bool) -> proto::DeviceRefused {
         let device_id = device.id.get();
-        let given_up = device.refused.as_ref().is_some_and(|refused| refused.given_up);
-        let as_it_is = device.refused.as_ref().is_some_and(|refused| refused.as_it_is);
+        let given_up = device.refused.as_ref().is_some_and(|refused| refused.discard_approved);
+        let as_it_is = device.refused.as_ref().is_some_and(|refused| refused.use_older_files);
         if as_it_is {
             return proto::DeviceRefused { device_id, as_it_is, ..Default::default() };
         }
@@ -126,7 +128,7 @@ impl State {
         } else if self.is_recovering() {
             "the cluster is recovering from a backup".to_owned()
         } else {
-            needed_words(&self.needed_on(device.id)).unwrap_or_default()
+            describe_dependent_pgs(&self.pgs_depending_on(device.id)).unwrap_or_default()
         };
         proto::DeviceRefused { device_id, empty: given_up || (asks && why_not.is_empty()), why_not, as_it_is }
     }
@@ -140,7 +142,7 @@ impl State {
 
     /// Returns the PGs that need the replica on an out-of-service device: they have no primary, or the replica can
     /// still be chosen (S11).
-    pub fn needed_on(&self, id: DeviceId) -> Vec<PgId> {
+    pub fn pgs_depending_on(&self, id: DeviceId) -> Vec<PgId> {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));
         let needed = here.filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id));
@@ -153,28 +155,29 @@ impl State {
         let id = DeviceId(reset.device_id);
         let object = format!("device {id}");
         let Some(device) = self.devices.get(id) else {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
         };
-        device.may_be_reset().map_err(|what| Refusal::new(ErrorCode::Precondition, object, what))?;
+        device.check_resettable().map_err(|what| CommandRejection::new(ErrorCode::Precondition, object, what))?;
         self.devices.update(id, |device| {
             if let Some(refused) = &mut device.refused {
-                (refused.given_up, refused.as_it_is) = (!reset.as_it_is, reset.as_it_is);
+                (refused.discard_approved, refused.use_older_files) = (!reset.as_it_is, reset.as_it_is);
             }
         });
         done(id.get())
     }
 
-    pub(super) fn reset_device_deed(&self, reset: &proto::ResetDevice) -> Deed {
+    pub(super) fn reset_device_event(&self, reset: &proto::ResetDevice) -> AuditEvent {
         if !reset.as_it_is {
-            return self.given_up_by_operator(DeviceId(reset.device_id));
+            return self.device_discarded_event(DeviceId(reset.device_id));
         }
         let what = "its older files are used as they are: later acknowledged writes are lost unless another replica \
                  has them";
-        Deed::new("device.reset", self.device_label(DeviceId(reset.device_id)), what).severe(Severity::Critical)
+        AuditEvent::new("device.reset", self.device_label(DeviceId(reset.device_id)), what)
+            .with_severity(Severity::Critical)
     }
 
-    fn given_up_by_operator(&self, id: DeviceId) -> Deed {
-        let needed = self.needed_on(id).len();
+    fn device_discarded_event(&self, id: DeviceId) -> AuditEvent {
+        let needed = self.pgs_depending_on(id).len();
         let (lost, severity) = match needed {
             0 => ("no placement group needs it".to_owned(), Severity::Warning),
             needed => {
@@ -182,13 +185,13 @@ impl State {
             }
         };
         let what = format!("its data was discarded, and it is reinitialized empty: {lost}");
-        Deed::new("device.reset", self.device_label(id), what).severe(severity)
+        AuditEvent::new("device.reset", self.device_label(id), what).with_severity(severity)
     }
 }
 
-fn needed_words(needed: &[PgId]) -> Option<String> {
-    let named = needed.iter().take(NAMED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let more = match needed.len().saturating_sub(NAMED) {
+fn describe_dependent_pgs(needed: &[PgId]) -> Option<String> {
+    let named = needed.iter().take(MAX_LISTED_PGS).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let more = match needed.len().saturating_sub(MAX_LISTED_PGS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };

@@ -1,10 +1,10 @@
 //! Registration: a process reports its addresses at startup, and an SDS also reports its open devices.
 
 use super::{
-    Context, Effect, Refusal,
+    CommandRejection, Context, Effect,
     audit::{
-        Deed,
-        labels::{counted, kind_word},
+        AuditEvent,
+        labels::{counted, kind_label},
     },
     cut,
     device::OpenedDevice,
@@ -42,8 +42,8 @@ impl State {
             at_wall_ms: context.wall_time_ms,
             count: command.registrations_seen + 1,
             host_name: validate::text(&object, "host name", &host.name)?,
-            follows_doubling: command.follows_doubling,
-            follows_layers: command.follows_layers,
+            supports_pg_split: command.follows_doubling,
+            supports_layers: command.follows_layers,
         };
         let machine = [&host.os, &host.kernel, &host.architecture];
         machine.into_iter().try_for_each(|text| validate::text(&object, "host", text).map(drop))?;
@@ -54,19 +54,19 @@ impl State {
         }
         .inspect(|answer| {
             if let Answer::Registered(registered) = answer {
-                self.note_machine(Component { kind, id: registered.id }, host);
+                self.record_host(Component { kind, id: registered.id }, host);
             }
         })
     }
 
     /// Records that processes support layers. A registration drops that flag while an MDM is down or runs an older
     /// release.
-    pub(super) fn note_layer_support(&mut self, note: &proto::NoteLayerSupport) -> Effect {
+    pub(super) fn record_layer_support(&mut self, note: &proto::NoteLayerSupport) -> Effect {
         let is_named = |registration: &Option<Registration>| {
             registration.as_ref().is_some_and(|it| note.process_ids.iter().any(|id| id == it.process.as_bytes()))
         };
         let follow =
-            |registration: &mut Option<Registration>| registration.iter_mut().for_each(|it| it.follows_layers = true);
+            |registration: &mut Option<Registration>| registration.iter_mut().for_each(|it| it.supports_layers = true);
         let servers: Vec<_> = self.sds.values().filter(|sds| is_named(&sds.registration)).map(|sds| sds.id).collect();
         let clients: Vec<_> = self.sdcs.values().filter(|sdc| is_named(&sdc.registration)).map(|sdc| sdc.id).collect();
         servers.into_iter().for_each(|id| self.sds.update(id, |sds| follow(&mut sds.registration)));
@@ -74,14 +74,14 @@ impl State {
         super::done(0_u64)
     }
 
-    pub(super) fn register_deed(&self, register: &proto::RegisterComponent) -> Deed {
+    pub(super) fn register_event(&self, register: &proto::RegisterComponent) -> AuditEvent {
         // Use the current name, which the process may not know yet after a rename.
         let name = match register.kind() {
             proto::Kind::Sds => self.sds_registering_as(&register.name).map(|sds| sds.name.as_str()),
             proto::Kind::Sdc => self.sdc_registering_as(&register.name).map(|sdc| sdc.name.as_str()),
             proto::Kind::Mdm | proto::Kind::Mgmt | proto::Kind::Unspecified => None,
         };
-        let object = format!("{} {}", kind_word(register.kind()), name.unwrap_or(&register.name));
+        let object = format!("{} {}", kind_label(register.kind()), name.unwrap_or(&register.name));
         let devices = match register.devices.len() {
             0 => String::new(),
             n => format!(" with {}", counted(n, "device")),
@@ -90,15 +90,17 @@ impl State {
             "" => String::new(),
             host => format!(" on {host}"),
         };
-        let kept_out = match self.sds_by_name(name.unwrap_or_default()) {
-            Some(sds) if register.kind() == proto::Kind::Sds && !sds.alive => self.kept_out_words(sds.id),
+        let readmission = match self.sds_by_name(name.unwrap_or_default()) {
+            Some(sds) if register.kind() == proto::Kind::Sds && !sds.alive => {
+                self.describe_sds_readmission_delay(sds.id)
+            }
             Some(_) | None => String::new(),
         };
-        let what = format!("started{on}, version {}{devices}{kept_out}", register.version);
-        Deed::new("component.register", object.clone(), what).by(object)
+        let what = format!("started{on}, version {}{devices}{readmission}", register.version);
+        AuditEvent::new("component.register", object.clone(), what).by(object)
     }
 
-    fn note_machine(&mut self, component: Component, host: proto::Host) {
+    fn record_host(&mut self, component: Component, host: proto::Host) {
         self.metadata.put(NodeMetadata {
             component,
             host_name: host.name,
@@ -128,8 +130,8 @@ impl State {
         for device in &command.devices {
             let device = self.opened_device(id, domain, same_process, device)?;
             let pool = device.pool().and_then(|pool| self.pools.get(pool));
-            if let Some(pool) = pool.filter(|pool| pool.has_doubled() && !registration.follows_doubling) {
-                return Err(double::does_not_follow(format!("sds {name}"), pool));
+            if let Some(pool) = pool.filter(|pool| pool.is_split() && !registration.supports_pg_split) {
+                return Err(double::lacks_split_support(format!("sds {name}"), pool));
             }
             if opened.iter().any(|other| other.uuid == device.uuid) {
                 return Err(validate::invalid(format!("device {}", device.uuid), "it is listed twice"));
@@ -139,13 +141,13 @@ impl State {
         // Include the SDS's unopened devices, because they can return without a new layer check.
         let pools =
             self.devices_of(id).filter_map(|device| device.pool).chain(opened.iter().filter_map(OpenedDevice::pool));
-        let layered = pools.into_iter().find(|pool| self.is_layered(*pool)).filter(|_| !registration.follows_layers);
+        let layered = pools.into_iter().find(|pool| self.is_layered(*pool)).filter(|_| !registration.supports_layers);
         if let Some(pool) = layered.and_then(|pool| self.pools.get(pool)) {
-            return Err(cut::does_not_follow_layers(name, pool));
+            return Err(cut::lacks_layer_support(name, pool));
         }
-        self.room_for_devices(&opened)?;
-        self.has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
-        self.not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;
+        self.check_device_limit(&opened)?;
+        self.check_has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
+        self.check_pool_not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;
 
         // Keep a second server with the same name from displacing a live one. A restart brings at least one known
         // device, even with a new disk. A replacement server must wait until the old one is declared down.
@@ -154,13 +156,13 @@ impl State {
         if sds_alive && has_devices && !same_process && stranger {
             let what = "another active server has this name and different devices; give this server another name, or \
                  stop the other one first if this one replaces it";
-            return Err(Refusal::new(ErrorCode::Precondition, format!("sds {name}"), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("sds {name}"), what));
         }
 
         let component = Component { kind: Kind::Sds, id: id.get() };
         // A flapping SDS is recorded but stays out of service until the leader readmits it (S23).
-        let alive = sds_alive || self.sds_kept_out(id, context.log_time).is_none();
-        let registration = self.note_registration(component, previous.as_ref(), registration);
+        let alive = sds_alive || self.sds_readmission_time(id, context.log_time).is_none();
+        let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
         self.sds.update(id, |sds| {
             sds.registration = Some(registration);
@@ -172,10 +174,10 @@ impl State {
             }
         });
         let back = opened.iter().filter_map(|device| Some((device.known()?, device.empty))).collect();
-        self.no_longer_awaited(id, &back);
+        self.mark_present(id, &back);
         let device_ids = self.open_devices(context, id, alive, &opened);
         if alive {
-            self.note_status(context, component, Status::Active, "registered".to_owned());
+            self.record_status(context, component, Status::Active, "registered".to_owned());
         }
         Ok(Answer::Registered(proto::Registered {
             id: id.get(),
@@ -188,13 +190,13 @@ impl State {
     fn register_sdc(&mut self, context: Context, name: &str, registration: Registration) -> Effect {
         let sdc = self.sdc_registering_as(name).ok_or_else(|| not_found("sdc", name))?;
         let (id, previous) = (sdc.id, sdc.registration.clone());
-        if !registration.follows_doubling
-            && let Some(pool) = self.doubled_pool_of(id)
+        if !registration.supports_pg_split
+            && let Some(pool) = self.split_pool_used_by(id)
         {
-            return Err(double::does_not_follow(format!("sdc {name}"), pool));
+            return Err(double::lacks_split_support(format!("sdc {name}"), pool));
         }
         let component = Component { kind: Kind::Sdc, id: id.get() };
-        let registration = self.note_registration(component, previous.as_ref(), registration);
+        let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
         self.sdcs.update(id, |sdc| {
             sdc.registration = Some(registration);
@@ -202,7 +204,7 @@ impl State {
                 sdc.former_name = None;
             }
         });
-        self.note_status(context, component, Status::Active, "registered".to_owned());
+        self.record_status(context, component, Status::Active, "registered".to_owned());
         Ok(Answer::Registered(proto::Registered { id: id.get(), device_ids: Vec::new(), registrations }))
     }
 
@@ -211,29 +213,29 @@ impl State {
         let (component, previous) = match known {
             Some(node) => (node.component, Some(node.registration.clone())),
             None if self.nodes.len() >= MAX_NODES => {
-                return Err(Refusal::new(
+                return Err(CommandRejection::new(
                     ErrorCode::Limit,
                     format!("{kind} {name}"),
                     format!("the limit of {MAX_NODES} registered MDMs and consoles is reached"),
                 ));
             }
             None => {
-                let id = self.take_id(|counters| {
+                let id = self.allocate_id(|counters| {
                     counters.node += 1;
                     counters.node
                 });
                 (Component { kind, id }, None)
             }
         };
-        let registration = self.note_registration(component, previous.as_ref(), registration);
+        let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
         self.nodes.put(Node { component, name, registration });
-        self.note_status(context, component, Status::Active, "registered".to_owned());
+        self.record_status(context, component, Status::Active, "registered".to_owned());
         Ok(Answer::Registered(proto::Registered { id: component.id, device_ids: Vec::new(), registrations }))
     }
 
     /// Counts a process start and adds it to the history. A repeat by the same process is not counted.
-    fn note_registration(
+    fn record_registration(
         &mut self,
         component: Component,
         previous: Option<&Registration>,

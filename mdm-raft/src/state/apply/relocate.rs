@@ -11,7 +11,7 @@ use pflex_proto::{
     tree::Move,
 };
 
-use super::{Context, Effect, Refusal, audit::Deed, created, cut::Beginning, done, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, cut::StagedBarrier, done, validate};
 use crate::{
     command::{
         ErrorCode,
@@ -19,12 +19,12 @@ use crate::{
     },
     state::{
         State,
-        model::{Cut, Device, Pool, Purpose, Registration, Severity, Volume, VolumeTree},
+        model::{Barrier, BarrierPurpose, Device, Pool, Registration, Severity, Volume, VolumeTree},
     },
 };
 
 /// The maximum number of concurrent moves. They share each device's copy capacity, so more would not finish sooner.
-const MAX_MOVES: usize = 16;
+const MAX_CONCURRENT_MOVES: usize = 16;
 
 impl State {
     /// Returns the moves in progress, each with its source tree.
@@ -38,8 +38,8 @@ impl State {
     }
 
     /// Returns the open snapshot barrier that starts the move's next round, if any.
-    pub fn cut_of_move(&self, moving: &Move) -> Option<&Cut> {
-        self.cuts.get(self.volumes.get(*moving.volumes.first()?)?.cut?)
+    pub fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
+        self.barriers.get(self.volumes.get(*moving.volumes.first()?)?.barrier?)
     }
 
     /// Starts a move. The result is the id of the target tree, or of the current tree if there is nothing to do.
@@ -48,7 +48,7 @@ impl State {
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
         if volume.frozen || volume.name.contains('@') {
             let what = "a snapshot moves with its volume; to move it alone, clone it and move the clone";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         let pool = match self.pools.get(volume.pool) {
             Some(own) if begin.pool.is_empty() => own,
@@ -58,19 +58,19 @@ impl State {
             return created(moving.to_tree.get(), true);
         }
         let family = self.family_of(volume);
-        family.iter().try_for_each(|volume| self.not_being_cut(volume))?;
+        family.iter().try_for_each(|volume| self.check_no_open_barrier(volume))?;
         let is_alone = family.len() == self.volumes_of_tree(tree).count();
         if pool.id == volume.pool && (is_alone || !begin.pool.is_empty()) {
             return created(tree.get(), true);
         }
-        self.may_move(volume, &family, pool)?;
+        self.check_volume_can_move(volume, &family, pool)?;
         let volumes: Vec<VolumeId> = family.iter().map(|volume| volume.id).collect();
-        self.clients_follow(&volumes)?;
+        self.check_clients_support_moves(&volumes)?;
         let closed = family.iter().filter(|volume| volume.frozen).map(|volume| volume.head).collect();
         let to_pool = pool.id;
-        self.cut_for_round(context, &volumes, false)?;
+        self.begin_round_barrier(context, &volumes, false)?;
         // Trees and volumes share one id space; no volume will get this id.
-        let to_tree = self.take_id(|counters| {
+        let to_tree = self.allocate_id(|counters| {
             counters.volume = counters.volume.next();
             VtreeId(counters.volume.get())
         });
@@ -85,89 +85,101 @@ impl State {
         let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
         // Iteration is in id order, so each snapshot comes after its source.
         for other in self.volumes_of_tree(volume.vtree) {
-            if other.name.starts_with(&prefix) || family.iter().any(|member| other.of == Some(member.id)) {
+            if other.name.starts_with(&prefix) || family.iter().any(|member| other.snapshot_of == Some(member.id)) {
                 family.push(other);
             }
         }
         family
     }
 
-    fn may_move(&self, volume: &Volume, family: &[&Volume], pool: &Pool) -> Result<(), Refusal> {
+    fn check_volume_can_move(&self, volume: &Volume, family: &[&Volume], pool: &Pool) -> Result<(), CommandRejection> {
         let object = format!("volume {}", volume.name);
         if let Some(other) = self.trees.get(volume.vtree).and_then(|tree| tree.moving.as_ref()) {
             let what = format!(
                 "it shares data with volume {}, which is being moved; try again when that move has finished",
                 self.name_of_move(other)
             );
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        if self.all_moves().count() >= MAX_MOVES {
-            return Err(validate::limit(object, MAX_MOVES, "concurrent volume moves"));
+        if self.all_moves().count() >= MAX_CONCURRENT_MOVES {
+            return Err(validate::limit(object, MAX_CONCURRENT_MOVES, "concurrent volume moves"));
         }
         if self.pgs_of(pool.id).next().is_none() {
             let what = self.describe_unplaced(pool);
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if pool.id != volume.pool {
             let arriving = self.all_moves().filter(|(tree, moving)| moving.to_pool == pool.id && tree.pool != pool.id);
             let arriving = arriving.flat_map(|(_, moving)| &moving.volumes).filter_map(|id| self.volumes.get(*id));
-            let bytes = arriving.chain(family.iter().copied()).map(Volume::promised).fold(0, u64::saturating_add);
-            self.room_for(&object, pool, ByteCount(bytes), ByteCount(0))?;
+            let bytes =
+                arriving.chain(family.iter().copied()).map(Volume::provisioned_bytes).fold(0, u64::saturating_add);
+            self.check_overcommit(&object, pool, ByteCount(bytes), ByteCount(0))?;
         }
-        self.not_dormant(pool.id)?;
-        self.follows_layers(pool.id)
+        self.check_not_dormant(pool.id)?;
+        self.check_layer_support(pool.id)
     }
 
     /// Refuses volumes mapped to an older client, which would fail its requests in flight at the switchover.
-    fn clients_follow(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
+    fn check_clients_support_moves(&self, volumes: &[VolumeId]) -> Result<(), CommandRejection> {
         for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
             let sdc = self.sdcs.get(mapping.sdc);
-            if let Some(sdc) = sdc.filter(|sdc| sdc.registration.as_ref().is_some_and(Registration::ignores_layers)) {
+            if let Some(sdc) =
+                sdc.filter(|sdc| sdc.registration.as_ref().is_some_and(Registration::lacks_layer_support))
+            {
                 let what = format!(
                     "it is mapped to client {}, whose release does not support volume moves; upgrade the \
                          client, or unmap the volume",
                     sdc.name
                 );
                 let object = format!("volume {}", self.name_of_volume(mapping.volume));
-                return Err(Refusal::new(ErrorCode::Precondition, object, what));
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
             }
         }
         Ok(())
     }
 
-    fn cut_for_round(&mut self, context: Context, volumes: &[VolumeId], last: bool) -> Result<(), Refusal> {
-        self.may_begin_cuts()?;
-        let mut beginning = Beginning::new(Purpose::Move { last });
+    fn begin_round_barrier(
+        &mut self,
+        context: Context,
+        volumes: &[VolumeId],
+        last: bool,
+    ) -> Result<(), CommandRejection> {
+        self.check_barriers_allowed()?;
+        let mut staged = StagedBarrier::new(BarrierPurpose::Move { last });
         for volume in volumes.iter().filter_map(|id| self.volumes.get(*id)).filter(|volume| !volume.frozen) {
-            beginning.add(self, volume, "")?;
+            staged.add(self, volume, "")?;
         }
-        self.begin(context, beginning);
+        self.commit_staged_barrier(context, staged);
         Ok(())
     }
 
     /// Starts a move's next copy round after its barrier has finished.
-    pub(super) fn begin_round(&mut self, cut: &Cut, last: bool) {
-        let Some(volume) = cut.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
+    pub(super) fn begin_round(&mut self, barrier: &Barrier, last: bool) {
+        let Some(volume) = barrier.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
         self.trees.update(volume.vtree, |tree| {
             if let Some(moving) = &mut tree.moving {
-                moving.next_round(&tree.layers, cut.volumes.iter().map(|one| one.from).collect(), last);
+                moving.next_round(&tree.layers, barrier.volumes.iter().map(|one| one.from).collect(), last);
             }
         });
     }
 
     pub(super) fn advance_move(&mut self, context: Context, advance: &proto::AdvanceMove) -> Effect {
         let stale = || {
-            Refusal::new(ErrorCode::Stale, format!("move {}", advance.to_tree_id), "the move is at a different step")
+            CommandRejection::new(
+                ErrorCode::Stale,
+                format!("move {}", advance.to_tree_id),
+                "the move is at a different step",
+            )
         };
         let is_there = |(_, moving): &(&VolumeTree, &Move)| {
             (moving.to_tree.get(), moving.round) == (advance.to_tree_id, advance.round)
-                && self.cut_of_move(moving).is_none()
+                && self.barrier_of_move(moving).is_none()
         };
         let (tree, moving) = self.all_moves().find(is_there).ok_or_else(stale)?;
         let (tree, moving) = (tree.clone(), moving.clone());
         match (advance.step(), moving.last) {
-            (MoveStep::NextRound, false) => self.cut_for_round(context, &moving.volumes, false)?,
-            (MoveStep::LastRound, false) => self.cut_for_round(context, &moving.volumes, true)?,
+            (MoveStep::NextRound, false) => self.begin_round_barrier(context, &moving.volumes, false)?,
+            (MoveStep::LastRound, false) => self.begin_round_barrier(context, &moving.volumes, true)?,
             (MoveStep::Resume, true) => {
                 self.trees.update(tree.id, |tree| tree.moving = Some(Move { last: false, ..moving }))
             }
@@ -181,15 +193,15 @@ impl State {
 
     /// Switches the moved volumes to the new tree, which starts as a copy of the old one. Each tree then drops the
     /// layers that only the other's volumes use.
-    fn switch_trees(&mut self, tree: VolumeTree, moving: &Move) -> Result<(), Refusal> {
-        self.clients_follow(&moving.volumes)?;
+    fn switch_trees(&mut self, tree: VolumeTree, moving: &Move) -> Result<(), CommandRejection> {
+        self.check_clients_support_moves(&moving.volumes)?;
         self.trees.update(tree.id, |tree| tree.moving = None);
         self.trees.put(VolumeTree { id: moving.to_tree, pool: moving.to_pool, moving: None, ..tree });
         for (nth, id) in moving.volumes.iter().enumerate() {
             self.volumes.update(*id, |volume| {
                 (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
                 // A writable snapshot that moves without its source volume becomes an ordinary volume.
-                volume.of = volume.of.filter(|_| nth > 0);
+                volume.snapshot_of = volume.snapshot_of.filter(|_| nth > 0);
             });
         }
         Ok(())
@@ -202,7 +214,7 @@ impl State {
         };
         let Some(tree) = self.all_moves().find(|(_, moving)| Some(moving.to_tree) == to_tree).map(|(tree, _)| tree.id)
         else {
-            return Err(Refusal::new(
+            return Err(CommandRejection::new(
                 ErrorCode::Precondition,
                 format!("volume {}", abandon.volume),
                 "it is not being moved",
@@ -214,10 +226,10 @@ impl State {
 
     /// Cancels the move out of `tree` and its open barrier. The volumes keep their current head layers.
     pub(in crate::state) fn drop_move(&mut self, tree: VtreeId) {
-        let cut = self.trees.get(tree).and_then(|tree| self.cut_of_move(tree.moving.as_ref()?)).cloned();
-        if let Some(cut) = cut {
-            cut.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.cut = None));
-            self.cuts.remove(cut.id);
+        let barrier = self.trees.get(tree).and_then(|tree| self.barrier_of_move(tree.moving.as_ref()?)).cloned();
+        if let Some(barrier) = barrier {
+            barrier.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.barrier = None));
+            self.barriers.remove(barrier.id);
         }
         self.trees.update(tree, |tree| tree.moving = None);
     }
@@ -231,7 +243,7 @@ impl State {
         let is_reset = |device: Option<&Device>| {
             device
                 .and_then(|device| device.refused.as_ref())
-                .is_some_and(|refused| refused.given_up || refused.as_it_is)
+                .is_some_and(|refused| refused.discard_approved || refused.use_older_files)
         };
         let reset = self.devices.changes().filter(|(_, before, now)| is_reset(*now) && !is_reset(*before));
         let pools: BTreeSet<PoolId> =
@@ -243,13 +255,13 @@ impl State {
         }
     }
 
-    pub(super) fn not_being_moved(&self, volume: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_not_moving(&self, volume: &Volume) -> Result<(), CommandRejection> {
         let Some(moving) = self.move_of(volume) else { return Ok(()) };
         let what = format!(
             "it is being moved; wait for the move, or cancel it with `pflex volume move {} --cancel`",
             self.name_of_move(moving)
         );
-        Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
+        Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
     pub(super) fn name_of_move(&self, moving: &Move) -> &str {
@@ -257,23 +269,25 @@ impl State {
     }
 
     /// Returns whether the current command ended a move's barrier, which produces no audit event.
-    pub(super) fn has_ended_cut_of_move(&self) -> bool {
-        self.cuts.changes().any(|(_, before, _)| before.is_some_and(|cut| matches!(cut.purpose, Purpose::Move { .. })))
+    pub(super) fn has_ended_move_barrier(&self) -> bool {
+        self.barriers
+            .changes()
+            .any(|(_, before, _)| before.is_some_and(|barrier| matches!(barrier.purpose, BarrierPurpose::Move { .. })))
     }
 
     /// Builds the audit event for a move that the current command started, finished or abandoned. `abandoned` is the
     /// reason.
-    pub(super) fn move_deed(&self, abandoned: Option<&str>) -> Option<Deed> {
+    pub(super) fn volume_move_event(&self, abandoned: Option<&str>) -> Option<AuditEvent> {
         let (moving, begins) = self.trees.changes().find_map(|(_, before, now)| {
             let [before, now] = [before, now].map(|tree| tree.and_then(|tree| tree.moving.as_ref()));
             Some((before.xor(now)?, now.is_some()))
         })?;
         let pool = &self.pools.get(moving.to_pool)?.name;
-        let deed = |what| Deed::new("volume.move", format!("volume {}", self.name_of_move(moving)), what);
+        let audit_event = |what| AuditEvent::new("volume.move", format!("volume {}", self.name_of_move(moving)), what);
         Some(match abandoned {
-            Some(why) => deed(format!("was not moved to pool {pool}: {why}")).severe(Severity::Warning),
-            None if begins => deed(format!("is being copied to pool {pool} with its snapshots")),
-            None => deed(format!("was moved to pool {pool}, and now shares data only with its own snapshots")),
+            Some(why) => audit_event(format!("was not moved to pool {pool}: {why}")).with_severity(Severity::Warning),
+            None if begins => audit_event(format!("is being copied to pool {pool} with its snapshots")),
+            None => audit_event(format!("was moved to pool {pool}, and now shares data only with its own snapshots")),
         })
     }
 }

@@ -4,19 +4,19 @@
 //! name stays valid until it registers under the new one. Until then the former name is reserved, or two servers could
 //! register as each other.
 
-use super::{Effect, Refusal, audit::Deed, done, validate};
+use super::{CommandRejection, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::State,
 };
 
 /// Returns the error for a name that is still reserved as a component's former name.
-pub(super) fn reserved(kind: &str, name: &str, now: &str) -> Refusal {
+pub(super) fn reserved(kind: &str, name: &str, now: &str) -> CommandRejection {
     let what = format!(
         "this former name of {kind} {now} is reserved until its process registers as {now}; choose another \
              name, or change the name in its configuration file and restart it"
     );
-    Refusal::new(ErrorCode::AlreadyExists, format!("{kind} {name}"), what)
+    CommandRejection::new(ErrorCode::AlreadyExists, format!("{kind} {name}"), what)
 }
 
 impl State {
@@ -64,7 +64,7 @@ impl State {
         }
     }
 
-    pub(super) fn rename_deed(rename: &proto::Rename) -> Deed {
+    pub(super) fn rename_event(rename: &proto::Rename) -> AuditEvent {
         let (kind, word) = match rename.kind() {
             proto::Object::Volume => ("volume.rename", "volume"),
             proto::Object::Pool => ("pool.rename", "pool"),
@@ -74,6 +74,6 @@ impl State {
             proto::Object::Sdc => ("sdc.rename", "sdc"),
             proto::Object::Device | proto::Object::Unspecified => ("object.rename", "object"),
         };
-        Deed::new(kind, format!("{word} {}", rename.new_name), format!("renamed from {}", rename.name))
+        AuditEvent::new(kind, format!("{word} {}", rename.new_name), format!("renamed from {}", rename.name))
     }
 }

@@ -6,9 +6,9 @@
 use pflex_common::size::format_size;
 
 use super::{
-    Refusal,
-    audit::Deed,
-    cut::{Beginning, Growing},
+    CommandRejection,
+    audit::AuditEvent,
+    cut::{StagedBarrier, StagedTrees},
     validate,
     volume::volume_size,
 };
@@ -16,7 +16,7 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        model::{Access, Cut, Purpose, Volume},
+        model::{Access, Barrier, BarrierPurpose, Volume},
     },
 };
 
@@ -25,14 +25,15 @@ impl State {
         &self,
         target: &proto::CutTarget,
         options: &proto::CutOptions,
-    ) -> Result<Beginning, Refusal> {
+    ) -> Result<StagedBarrier, CommandRejection> {
         let snapshot = self.named_snapshot(&options.snapshot)?;
-        let refuse = |what: &str| Refusal::new(ErrorCode::Precondition, format!("snapshot {}", snapshot.name), what);
+        let refuse =
+            |what: &str| CommandRejection::new(ErrorCode::Precondition, format!("snapshot {}", snapshot.name), what);
         if !snapshot.frozen {
             return Err(refuse("it is writable; take a snapshot of it and restore that"));
         }
         let volume = match target.volume.as_str() {
-            "" => snapshot.of.and_then(|id| self.volumes.get(id)),
+            "" => snapshot.snapshot_of.and_then(|id| self.volumes.get(id)),
             name => Some(self.named_volume(name)?),
         };
         let volume =
@@ -44,33 +45,33 @@ impl State {
         if !options.while_mapped && self.mappings_of(volume.id).any(|mapping| mapping.access == Access::ReadWrite) {
             let what = "it is mapped read-write, and a mounted file system would overwrite the restored data; unmap it \
                  first, or give --while-mapped";
-            return Err(Refusal::new(ErrorCode::InUse, object, what));
+            return Err(CommandRejection::new(ErrorCode::InUse, object, what));
         }
         let name = match target.name.as_str() {
-            "" => format!("before-restore.{}", self.counters().cut.0 + 1),
+            "" => format!("before-restore.{}", self.counters().barrier.0 + 1),
             name => name.to_owned(),
         };
-        let mut beginning = Beginning::new(Purpose::Restore { snapshot: snapshot.id });
-        beginning.add(self, volume, &name)?;
+        let mut staged = StagedBarrier::new(BarrierPurpose::Restore { snapshot: snapshot.id });
+        staged.add(self, volume, &name)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| snapshot.size > volume.size) {
-            self.room_for(&object, pool, snapshot.size, volume.size)?;
+            self.check_overcommit(&object, pool, snapshot.size, volume.size)?;
         }
         // If the tree cannot take the restored head layer, fail now rather than after holding IO.
-        Growing::default().grow(self, volume, snapshot.head, None)?;
-        Ok(beginning)
+        StagedTrees::default().add_layer(self, volume, snapshot.head, None)?;
+        Ok(staged)
     }
 
     pub(super) fn begin_shrink(
         &self,
         target: &proto::CutTarget,
         options: &proto::CutOptions,
-    ) -> Result<Beginning, Refusal> {
+    ) -> Result<StagedBarrier, CommandRejection> {
         let volume = self.named_volume(&target.volume)?;
         let object = format!("volume {}", volume.name);
         let size = volume_size(&object, options.size_bytes)?;
         if volume.frozen {
             let what = "it is a read-only snapshot and cannot be resized; clone it first";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if size >= volume.size {
             let what = format!(
@@ -78,41 +79,53 @@ impl State {
                 format_size(volume.size.get()),
                 format_size(size.get())
             );
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        let mut beginning = Beginning::new(Purpose::Shrink { size, discard_data: options.discard_data });
-        beginning.add(self, volume, "")?;
-        Ok(beginning)
+        let mut staged = StagedBarrier::new(BarrierPurpose::Shrink { size, discard_data: options.discard_data });
+        staged.add(self, volume, "")?;
+        Ok(staged)
     }
 
     /// Returns the volume as it will be after a restore or shrink, or `None` for other barriers.
-    pub(super) fn reshaped(&self, cut: &Cut, growing: &mut Growing) -> Result<Option<Volume>, Refusal> {
-        let Some(volume) = cut.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return Ok(None) };
-        let (head, size) = match cut.purpose {
-            Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. } => return Ok(None),
-            Purpose::Restore { snapshot } => {
+    pub(super) fn restored_or_shrunk(
+        &self,
+        barrier: &Barrier,
+        staged_trees: &mut StagedTrees,
+    ) -> Result<Option<Volume>, CommandRejection> {
+        let Some(volume) = barrier.volumes.first().and_then(|one| self.volumes.get(one.volume)) else {
+            return Ok(None);
+        };
+        let (head, size) = match barrier.purpose {
+            BarrierPurpose::Snapshots
+            | BarrierPurpose::Clones
+            | BarrierPurpose::Tick(_)
+            | BarrierPurpose::Move { .. } => return Ok(None),
+            BarrierPurpose::Restore { snapshot } => {
                 let gone = || validate::not_found("snapshot", &format!("id:{snapshot}"));
                 let snapshot = self.volumes.get(snapshot).ok_or_else(gone)?;
-                (growing.grow(self, volume, snapshot.head, None)?, snapshot.size)
+                (staged_trees.add_layer(self, volume, snapshot.head, None)?, snapshot.size)
             }
-            Purpose::Shrink { size, .. } => {
-                growing.shrink(self, volume, size)?;
+            BarrierPurpose::Shrink { size, .. } => {
+                staged_trees.shrink(self, volume, size)?;
                 (volume.head, size)
             }
         };
         Ok(Some(Volume { head, size, epoch: volume.epoch.next(), ..volume.clone() }))
     }
 
-    pub(super) fn reshaped_deed(&self, cut: &Cut) -> Option<Deed> {
-        let one = cut.volumes.first()?;
-        let (kind, what) = match cut.purpose {
-            Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. } => return None,
-            Purpose::Restore { snapshot } => {
+    pub(super) fn restore_or_shrink_event(&self, barrier: &Barrier) -> Option<AuditEvent> {
+        let one = barrier.volumes.first()?;
+        let (kind, what) = match barrier.purpose {
+            BarrierPurpose::Snapshots
+            | BarrierPurpose::Clones
+            | BarrierPurpose::Tick(_)
+            | BarrierPurpose::Move { .. } => return None,
+            BarrierPurpose::Restore { snapshot } => {
                 let from = self.name_of_volume(snapshot);
                 ("volume.restore", format!("restored from {from}; its previous content is in {}", one.name))
             }
-            Purpose::Shrink { size, .. } => ("volume.resize", format!("shrunk to {}", format_size(size.get()))),
+            BarrierPurpose::Shrink { size, .. } => ("volume.resize", format!("shrunk to {}", format_size(size.get()))),
         };
-        Some(Deed::new(kind, format!("volume {}", self.name_of_volume(one.volume)), what))
+        Some(AuditEvent::new(kind, format!("volume {}", self.name_of_volume(one.volume)), what))
     }
 }

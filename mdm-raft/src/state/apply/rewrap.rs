@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Context, Effect, audit::Deed, cut::several, done, validate};
+use super::{Context, Effect, audit::AuditEvent, cut::merge_events, done, validate};
 use crate::{
     command::proto,
     state::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Volumes that the event of one command names.
-const MAX_NAMED: usize = 1_024;
+const MAX_LISTED_VOLUMES: usize = 1_024;
 
 impl State {
     /// Answers with the number of volumes that changed.
@@ -33,16 +33,18 @@ impl State {
             ));
         }
         // A catalog that arrives later would bring the old keys back.
-        self.not_recovering("volume keys")?;
+        self.check_not_recovering("volume keys")?;
         let new_of: BTreeMap<_, _> = rewrap.keys.iter().map(|key| (&key.old, &key.new)).collect();
         let mut changes = Vec::new();
         for volume in self.volumes.values() {
-            if let Some(new) = new_of.get(&volume.wrapped_key).filter(|_| self.not_protected(context, volume).is_ok()) {
+            if let Some(new) =
+                new_of.get(&volume.wrapped_key).filter(|_| self.check_not_protected(context, volume).is_ok())
+            {
                 changes.push((volume.id, volume.pool, (*new).clone()));
             }
         }
         let pools: BTreeSet<_> = changes.iter().map(|(_, pool, _)| *pool).collect();
-        pools.into_iter().try_for_each(|pool| self.not_dormant(pool))?;
+        pools.into_iter().try_for_each(|pool| self.check_not_dormant(pool))?;
         let count = changes.len() as u64;
         for (id, _, new) in changes {
             self.volumes.update(id, |volume| volume.wrapped_key = new);
@@ -50,11 +52,11 @@ impl State {
         done(count)
     }
 
-    pub(super) fn rewrap_keys_deed(&self) -> Deed {
+    pub(super) fn rewrap_keys_event(&self) -> AuditEvent {
         let event = |volume: &Volume| {
-            Deed::new("volume.rotate-key", format!("volume {}", volume.name), "has a new wrapping key")
+            AuditEvent::new("volume.rotate-key", format!("volume {}", volume.name), "has a new wrapping key")
         };
         let changed = self.volumes.changes().filter_map(|(.., now)| now);
-        several("volume.rotate-key", changed.take(MAX_NAMED).map(event).collect())
+        merge_events("volume.rotate-key", changed.take(MAX_LISTED_VOLUMES).map(event).collect())
     }
 }

@@ -4,12 +4,12 @@
 
 use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 
-use super::{Context, Effect, Refusal, audit::Deed, done};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, done};
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        model::{DeviceFaults, Moment, PoolScrub, ScrubFound, Severity},
+        model::{DeviceFaults, Moment, PoolScrub, ScrubFindings, Severity},
     },
 };
 
@@ -17,34 +17,34 @@ impl State {
     pub(super) fn start_scrub(&mut self, context: Context, start: &proto::StartScrub) -> Effect {
         let pool = self.named_pool(&start.pool)?;
         let (id, last) = (pool.id, pool.scrub);
-        if let Some(scrub) = last.filter(PoolScrub::runs) {
+        if let Some(scrub) = last.filter(PoolScrub::is_running) {
             let what = format!("scrub {} is already running", scrub.pass);
-            return Err(Refusal::new(ErrorCode::Precondition, format!("pool {}", start.pool), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", start.pool), what));
         }
         let scrub = PoolScrub {
             pass: last.map_or(0, |scrub| scrub.pass) + 1,
             started: now(context),
             ended: None,
-            found: ScrubFound::default(),
+            found: ScrubFindings::default(),
         };
         self.pools.update(id, |pool| pool.scrub = Some(scrub));
         done(id.get())
     }
 
-    pub(super) fn start_scrub_deed(start: &proto::StartScrub) -> Deed {
+    pub(super) fn start_scrub_event(start: &proto::StartScrub) -> AuditEvent {
         let what = "scrub started: all replicas of every chunk are read and compared";
-        Deed::new("pool.scrub", format!("pool {}", start.pool), what)
+        AuditEvent::new("pool.scrub", format!("pool {}", start.pool), what)
     }
 
     pub(super) fn end_scrub(&mut self, context: Context, end: &proto::EndScrub) -> Effect {
         let id = PoolId(end.pool_id);
-        let runs = |scrub: &PoolScrub| scrub.runs() && scrub.pass == end.pass;
+        let runs = |scrub: &PoolScrub| scrub.is_running() && scrub.pass == end.pass;
         if !self.pools.get(id).and_then(|pool| pool.scrub).is_some_and(|scrub| runs(&scrub)) {
             let what = format!("scrub {} is not running", end.pass);
-            return Err(Refusal::new(ErrorCode::Precondition, format!("pool #{id}"), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("pool #{id}"), what));
         }
         let found = end.found.unwrap_or_default();
-        let found = ScrubFound {
+        let found = ScrubFindings {
             chunks: found.chunks,
             bad_blocks: found.bad_blocks,
             mismatches: found.mismatches,
@@ -58,7 +58,7 @@ impl State {
         done(id.get())
     }
 
-    pub(super) fn end_scrub_deed(&self, end: &proto::EndScrub) -> Deed {
+    pub(super) fn end_scrub_event(&self, end: &proto::EndScrub) -> AuditEvent {
         let pool = self.pool(PoolId(end.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
         let found = end.found.unwrap_or_default();
         let what = format!(
@@ -71,11 +71,11 @@ impl State {
             (0, _) => Severity::Warning,
             _ => Severity::Critical,
         };
-        Deed::new("pool.scrub", format!("pool {pool}"), what).severe(severity)
+        AuditEvent::new("pool.scrub", format!("pool {pool}"), what).with_severity(severity)
     }
 
     /// Records a device's fault counters. If none has increased, nothing changes and no audit event is created.
-    pub(super) fn note_device(&mut self, context: Context, note: &proto::NoteDevice) -> Effect {
+    pub(super) fn record_device_faults(&mut self, context: Context, note: &proto::NoteDevice) -> Effect {
         let id = DeviceId(note.device_id);
         let faults = DeviceFaults {
             incarnation: Incarnation(note.incarnation),
@@ -83,11 +83,11 @@ impl State {
             unreadable_blocks: note.unreadable_blocks,
             scrub_bad_blocks: note.scrub_bad_blocks,
             scrub_mismatches: note.scrub_mismatches,
-            noted: context.log_time,
+            recorded_at: context.log_time,
         };
         let Some(device) = self.devices.get(id).filter(|device| device.incarnation == faults.incarnation) else {
             let what = format!("incarnation {} is not the registered one", note.incarnation);
-            return Err(Refusal::new(ErrorCode::Precondition, format!("device {id}"), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("device {id}"), what));
         };
         if faults.since(device.faults.as_ref()).any() {
             self.devices.update(id, |device| device.faults = Some(faults));
@@ -96,14 +96,14 @@ impl State {
     }
 
     /// Builds the audit event for the faults counted since the previous report.
-    pub(super) fn note_device_deed(&self, note: &proto::NoteDevice) -> Deed {
+    pub(super) fn device_faults_event(&self, note: &proto::NoteDevice) -> AuditEvent {
         let id = DeviceId(note.device_id);
         let mut changes = self.devices.changes().filter(|(device, ..)| *device == id);
         let new = changes
             .find_map(|(_, before, now)| Some(now?.faults?.since(before.and_then(|device| device.faults.as_ref()))));
         let new = new.unwrap_or_default();
         let severity = if new.is_critical() { Severity::Critical } else { Severity::Warning };
-        Deed::new("device.faults", self.device_label(id), new.words()).severe(severity)
+        AuditEvent::new("device.faults", self.device_label(id), new.describe()).with_severity(severity)
     }
 }
 

@@ -5,13 +5,13 @@ use std::ops::Bound;
 use pflex_proto::ids::{ClientId, ClientSequence};
 use prost::Message as _;
 
-use super::{Context, Effect, Refusal, validate};
+use super::{CommandRejection, Context, Effect, validate};
 use crate::{
     command::{Answer, Body, Command, ErrorCode, Outcome, proto},
     state::{
         State,
         limits::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
-        model::{KeptOutcome, Session, UserId},
+        model::{Session, StoredOutcome, UserId},
     },
 };
 
@@ -24,24 +24,25 @@ impl State {
         let (client, sequence) = (ClientId(command.client_id), ClientSequence(command.client_sequence));
         let fingerprint = fingerprint(command);
         match self.first_outcome(context, client, sequence, fingerprint) {
-            Err(refusal) => return Outcome::of(context.revision, refusal.into_answer()),
+            Err(refusal) => return Outcome::new(context.revision, refusal.into_answer()),
             Ok(Some(outcome)) => return outcome,
             Ok(None) => {}
         }
         self.touch_session(context, client, ClientSequence(command.low_water).min(sequence));
-        if self.sessions.get(client).is_some_and(|session| session.kept >= MAX_OUTCOMES_PER_SESSION) {
+        if self.sessions.get(client).is_some_and(|session| session.stored_weight >= MAX_OUTCOMES_PER_SESSION) {
             let what =
                 format!("it has {MAX_OUTCOMES_PER_SESSION} unacknowledged results; acknowledge them with `low_water`");
-            let refusal = Refusal::new(ErrorCode::Limit, format!("session {client}"), what);
+            let refusal = CommandRejection::new(ErrorCode::Limit, format!("session {client}"), what);
             // This outcome is not stored: the command did not run, and a retry will run once the low-water mark has
             // advanced.
-            return Outcome::of(context.revision, refusal.into_answer());
+            return Outcome::new(context.revision, refusal.into_answer());
         }
         let outcome = self.execute(context, command);
         // The command may have closed its own session, in which case no outcome is stored.
         if self.sessions.contains(client) {
-            let kept = KeptOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
-            self.sessions.update(client, |session| session.kept = session.kept.saturating_add(kept.weight()));
+            let kept = StoredOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
+            self.sessions
+                .update(client, |session| session.stored_weight = session.stored_weight.saturating_add(kept.weight()));
             self.outcomes.put(kept);
         }
         outcome
@@ -54,16 +55,16 @@ impl State {
         client: ClientId,
         sequence: ClientSequence,
         fingerprint: u32,
-    ) -> Result<Option<Outcome>, Refusal> {
+    ) -> Result<Option<Outcome>, CommandRejection> {
         let object = format!("session {client}");
         let idle = |session: &Session| context.log_time.get().saturating_sub(session.last_seen.get()) > SESSION_IDLE_MS;
         let low_water = match self.sessions.get(client) {
             Some(session) if !idle(session) => session.low_water,
             Some(_) | None => {
-                self.forget_session(client);
+                self.remove_session(client);
                 let what = "it has expired or is unknown, so the request may or may not have been executed; check the \
                      result, then open a new session";
-                return Err(Refusal::new(ErrorCode::SessionExpired, object, what));
+                return Err(CommandRejection::new(ErrorCode::SessionExpired, object, what));
             }
         };
         if sequence.get() == 0 {
@@ -80,13 +81,13 @@ impl State {
             let what = format!(
                 "sequence {sequence} is below the low-water mark {low_water}: its result was already acknowledged"
             );
-            return Err(Refusal::new(ErrorCode::OutcomeForgotten, object, what));
+            return Err(CommandRejection::new(ErrorCode::OutcomeForgotten, object, what));
         }
         Ok(None)
     }
 
     /// Returns the outcome that a retry of this request would get.
-    pub fn kept_outcome(&self, client: ClientId, sequence: ClientSequence) -> Option<&Outcome> {
+    pub fn stored_outcome(&self, client: ClientId, sequence: ClientSequence) -> Option<&Outcome> {
         self.outcomes.get((client, sequence)).map(|kept| &kept.outcome)
     }
 
@@ -95,9 +96,10 @@ impl State {
     pub(super) fn replace_outcome(&mut self, request: (ClientId, ClientSequence), outcome: Outcome) {
         let Some(before) = self.outcomes.get(request).cloned() else { return };
         let lighter = before.weight();
-        let kept = KeptOutcome { outcome, ..before };
-        self.sessions
-            .update(kept.client, |session| session.kept = session.kept.saturating_sub(lighter) + kept.weight());
+        let kept = StoredOutcome { outcome, ..before };
+        self.sessions.update(kept.client, |session| {
+            session.stored_weight = session.stored_weight.saturating_sub(lighter) + kept.weight()
+        });
         self.outcomes.put(kept);
     }
 
@@ -115,11 +117,11 @@ impl State {
         self.sessions.update(client, |session| {
             session.last_seen = context.log_time;
             session.low_water = session.low_water.max(low_water);
-            session.kept = session.kept.saturating_sub(gone);
+            session.stored_weight = session.stored_weight.saturating_sub(gone);
         });
     }
 
-    fn forget_session(&mut self, client: ClientId) {
+    fn remove_session(&mut self, client: ClientId) {
         if self.sessions.remove(client).is_none() {
             return;
         }
@@ -143,20 +145,20 @@ impl State {
             return Err(validate::limit("session", MAX_SESSIONS, "sessions"));
         }
         for client in idle {
-            self.forget_session(client);
+            self.remove_session(client);
         }
-        let client = self.take_id(|counters| {
+        let client = self.allocate_id(|counters| {
             counters.client = counters.client.next();
             counters.client
         });
         let user = Some(UserId(open.user_id)).filter(|user| user.0 != 0);
         let (last_seen, low_water) = (context.log_time, ClientSequence(0));
-        self.sessions.put(Session { client, name, last_seen, low_water, kept: 0, user });
+        self.sessions.put(Session { client, name, last_seen, low_water, stored_weight: 0, user });
         Ok(Answer::SessionOpened(proto::SessionOpened { client_id: client.get() }))
     }
 
     pub(super) fn close_session(&mut self, command: &Command) -> Effect {
-        self.forget_session(ClientId(command.client_id));
+        self.remove_session(ClientId(command.client_id));
         super::done(0_u64)
     }
 }

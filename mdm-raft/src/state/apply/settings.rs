@@ -2,7 +2,7 @@
 
 use pflex_common::display::format_ms;
 
-use super::{Context, Effect, audit::Deed, done, validate};
+use super::{Context, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::proto,
     state::{
@@ -18,7 +18,7 @@ impl State {
         let mut settings = self.settings();
         for entry in &change.entries {
             let object = format!("setting {}", entry.key.chars().take(60).collect::<String>());
-            let Some(setting) = Setting::of(&entry.key) else {
+            let Some(setting) = Setting::from_key(&entry.key) else {
                 let known = Setting::ALL.iter().map(|setting| setting.key()).collect::<Vec<_>>().join(", ");
                 return Err(validate::invalid(object, format!("no setting has this name; the settings are {known}")));
             };
@@ -41,13 +41,13 @@ impl State {
         done(0_u64)
     }
 
-    pub(super) fn change_settings_deed(change: &proto::ChangeSettings) -> Deed {
+    pub(super) fn change_settings_event(change: &proto::ChangeSettings) -> AuditEvent {
         let entries = change.entries.iter().map(|entry| match entry.to_default {
             true => format!("{} to its default", entry.key),
             false => format!("{} to {}", entry.key, with_unit(&entry.key, entry.value)),
         });
         let what = format!("set {}", entries.collect::<Vec<_>>().join(", "));
-        Deed::new("settings.change", "settings", what)
+        AuditEvent::new("settings.change", "settings", what)
     }
 
     /// Records that a leader withheld mass evictions before transferring leadership. Its successor may evict the same
@@ -58,9 +58,9 @@ impl State {
         done(hold.node_id)
     }
 
-    pub(super) fn hold_evictions_deed(hold: &proto::HoldEvictions) -> Deed {
+    pub(super) fn hold_evictions_event(hold: &proto::HoldEvictions) -> AuditEvent {
         let object = format!("mdm {}", hold.node_id);
-        Deed::new("eviction.hold", object, hold.why.clone()).severe(Severity::Warning)
+        AuditEvent::new("eviction.hold", object, hold.why.clone()).with_severity(Severity::Warning)
     }
 }
 

@@ -9,10 +9,10 @@ use pflex_common::display::format_ms;
 use pflex_proto::ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{
-    Context, Effect, Refusal,
-    audit::Deed,
+    CommandRejection, Context, Effect,
+    audit::AuditEvent,
     created,
-    cut::{Growing, several},
+    cut::{StagedTrees, merge_events},
     done, validate,
 };
 use crate::{
@@ -20,23 +20,23 @@ use crate::{
     state::{
         State,
         limits::{MAX_PROTECTED_MS, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_VOLUMES},
-        model::{CutId, Protection, Volume},
+        model::{BarrierId, Protection, Volume},
     },
 };
 
 impl Volume {
     /// Returns a new volume row in the same tree, with `head` as its head layer and without snapshot or schedule
     /// attributes.
-    pub(super) fn copied(&self, head: LayerId, created_wall_ms: u64) -> Self {
+    pub(super) fn derive_volume(&self, head: LayerId, created_wall_ms: u64) -> Self {
         Self {
             layer: head,
             head,
             created_wall_ms,
             epoch: VolumeEpoch(1),
             frozen: false,
-            of: None,
-            cut: None,
-            taken: None,
+            snapshot_of: None,
+            barrier: None,
+            created_by_barrier: None,
             policy: None,
             tick: None,
             protected: None,
@@ -52,30 +52,35 @@ impl State {
         let object = format!("volume {}", snapshot.name);
         if !snapshot.frozen {
             let what = "it is writable, so cloning it needs a snapshot barrier";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.not_recovering(&object)?;
-        self.not_dormant(snapshot.pool)?;
+        self.check_not_recovering(&object)?;
+        self.check_not_dormant(snapshot.pool)?;
         let name = self.new_volume_name(&clone.name)?;
         created(self.add_clone(context, &snapshot, name)?.get(), false)
     }
 
     /// The caller has checked the name, and that the snapshot is read-only.
-    pub(super) fn add_clone(&mut self, context: Context, snapshot: &Volume, name: String) -> Result<VolumeId, Refusal> {
-        self.room_for_copies([snapshot].into_iter(), true)?;
-        let mut growing = Growing::default();
-        let head = growing.grow(self, snapshot, snapshot.head, None)?;
-        growing.finish(self);
-        let id = self.take_id(|counters| {
+    pub(super) fn add_clone(
+        &mut self,
+        context: Context,
+        snapshot: &Volume,
+        name: String,
+    ) -> Result<VolumeId, CommandRejection> {
+        self.check_snapshot_limits([snapshot].into_iter(), true)?;
+        let mut staged_trees = StagedTrees::default();
+        let head = staged_trees.add_layer(self, snapshot, snapshot.head, None)?;
+        staged_trees.commit(self);
+        let id = self.allocate_id(|counters| {
             counters.volume = counters.volume.next();
             counters.volume
         });
-        self.volumes.put(Volume { id, name, ..snapshot.copied(head, context.wall_time_ms) });
+        self.volumes.put(Volume { id, name, ..snapshot.derive_volume(head, context.wall_time_ms) });
         Ok(id)
     }
 
-    pub(super) fn clone_snapshot_deed(clone: &proto::CloneSnapshot) -> Deed {
-        Deed::new("volume.clone", format!("volume {}", clone.name), format!("cloned from {}", clone.snapshot))
+    pub(super) fn clone_snapshot_event(clone: &proto::CloneSnapshot) -> AuditEvent {
+        AuditEvent::new("volume.clone", format!("volume {}", clone.name), format!("cloned from {}", clone.snapshot))
     }
 
     /// Makes a snapshot writable; it remains a snapshot of its volume. Needs no barrier, because it had no writers.
@@ -86,19 +91,19 @@ impl State {
             return done(snapshot.id.get());
         }
         let object = format!("volume {}", snapshot.name);
-        self.not_recovering(&object)?;
-        self.not_dormant(snapshot.pool)?;
-        self.not_being_cut(&snapshot)?;
+        self.check_not_recovering(&object)?;
+        self.check_not_dormant(snapshot.pool)?;
+        self.check_no_open_barrier(&snapshot)?;
         if snapshot.protected.is_some() {
             let what = "it is protected and cannot be made writable; clone it instead";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if let Some(pool) = self.pools.get(snapshot.pool) {
-            self.room_for(&object, pool, snapshot.size, ByteCount(0))?;
+            self.check_overcommit(&object, pool, snapshot.size, ByteCount(0))?;
         }
-        let mut growing = Growing::default();
-        let head = growing.grow(self, &snapshot, snapshot.head, None)?;
-        growing.finish(self);
+        let mut staged_trees = StagedTrees::default();
+        let head = staged_trees.add_layer(self, &snapshot, snapshot.head, None)?;
+        staged_trees.commit(self);
         self.volumes.update(snapshot.id, |volume| {
             volume.head = head;
             volume.frozen = false;
@@ -106,8 +111,8 @@ impl State {
         done(snapshot.id.get())
     }
 
-    pub(super) fn thaw_snapshot_deed(thaw: &proto::ThawSnapshot) -> Deed {
-        Deed::new("snapshot.thaw", format!("volume {}", thaw.snapshot), "is now writable")
+    pub(super) fn thaw_snapshot_event(thaw: &proto::ThawSnapshot) -> AuditEvent {
+        AuditEvent::new("snapshot.thaw", format!("volume {}", thaw.snapshot), "is now writable")
     }
 
     /// Protects a snapshot from deletion for `for_ms` from now. Never shortens an existing protection.
@@ -116,7 +121,7 @@ impl State {
         let (id, object) = (snapshot.id, format!("volume {}", snapshot.name));
         if !snapshot.frozen {
             let what = "it is writable, and only read-only snapshots can be protected; take a snapshot of it";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         let Protection { until, until_wall_ms } = protection(context, &object, protect.for_ms)?;
         self.volumes.update(id, |volume| {
@@ -129,15 +134,15 @@ impl State {
         done(id.get())
     }
 
-    pub(super) fn protect_snapshot_deed(protect: &proto::ProtectSnapshot) -> Deed {
+    pub(super) fn protect_snapshot_event(protect: &proto::ProtectSnapshot) -> AuditEvent {
         let what = format!("protected from deletion for {}", format_ms(protect.for_ms));
-        Deed::new("snapshot.protect", format!("volume {}", protect.snapshot), what)
+        AuditEvent::new("snapshot.protect", format!("volume {}", protect.snapshot), what)
     }
 
     /// Refuses to delete a snapshot that is still protected by log time or by the proposing leader's wall clock.
-    pub(super) fn not_protected(&self, context: Context, volume: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_not_protected(&self, context: Context, volume: &Volume) -> Result<(), CommandRejection> {
         let Some(protected) = volume.protected else { return Ok(()) };
-        if !protected.holds(context.log_time, context.wall_time_ms) {
+        if !protected.is_in_effect(context.log_time, context.wall_time_ms) {
             return Ok(());
         }
         let by_log = protected.until.get().saturating_sub(context.log_time.get());
@@ -146,16 +151,18 @@ impl State {
             "it is protected for another {}, and a protection cannot be shortened",
             format_ms(left.saturating_mul(60_000))
         );
-        Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
+        Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
     /// Deletes snapshots atomically: all or none.
     pub(super) fn delete_snapshots(&mut self, context: Context, delete: &proto::DeleteSnapshots) -> Effect {
         let mut snapshots: Vec<&Volume> = Vec::new();
         if delete.cut_id != 0 {
-            snapshots.extend(self.all_snapshots().filter(|snapshot| snapshot.taken == Some(CutId(delete.cut_id))));
+            snapshots.extend(
+                self.all_snapshots().filter(|snapshot| snapshot.created_by_barrier == Some(BarrierId(delete.cut_id))),
+            );
             if snapshots.is_empty() {
-                return Err(Refusal::new(
+                return Err(CommandRejection::new(
                     ErrorCode::NotFound,
                     format!("group {}", delete.cut_id),
                     "it has no snapshots",
@@ -165,21 +172,22 @@ impl State {
         for name in &delete.snapshots {
             snapshots.push(self.named_snapshot(name)?);
         }
-        snapshots.iter().try_for_each(|snapshot| self.may_be_deleted(context, snapshot))?;
+        snapshots.iter().try_for_each(|snapshot| self.check_deletable(context, snapshot))?;
         let ids: BTreeSet<VolumeId> = snapshots.iter().map(|snapshot| snapshot.id).collect();
         ids.iter().for_each(|id| drop(self.volumes.remove(*id)));
         done(ids.len() as u64)
     }
 
-    pub(super) fn delete_snapshots_deed(&self) -> Deed {
+    pub(super) fn delete_snapshots_event(&self) -> AuditEvent {
         let gone = self.volumes.changes().filter_map(|(_, before, _)| before);
-        let deed = |snapshot: &Volume| Deed::new("snapshot.delete", format!("volume {}", snapshot.name), "deleted");
-        several("snapshot.delete", gone.map(deed).collect())
+        let audit_event =
+            |snapshot: &Volume| AuditEvent::new("snapshot.delete", format!("volume {}", snapshot.name), "deleted");
+        merge_events("snapshot.delete", gone.map(audit_event).collect())
     }
 
-    pub(super) fn named_snapshot(&self, name: &str) -> Result<&Volume, Refusal> {
+    pub(super) fn named_snapshot(&self, name: &str) -> Result<&Volume, CommandRejection> {
         let volume = self.volume_by_name(name).ok_or_else(|| validate::not_found("snapshot", name))?;
-        if volume.of.is_some() {
+        if volume.snapshot_of.is_some() {
             return Ok(volume);
         }
         Err(validate::invalid(format!("volume {name}"), "it is not a snapshot; snapshots are named VOLUME@NAME"))
@@ -187,12 +195,12 @@ impl State {
 
     /// Checks the volume count limits for one new snapshot or clone of each of `copied`. If these are writable
     /// (`written`), also checks the pool's over-commit limit.
-    pub(super) fn room_for_copies<'a>(
+    pub(super) fn check_snapshot_limits<'a>(
         &self,
         copied: impl Iterator<Item = &'a Volume> + Clone,
         written: bool,
-    ) -> Result<(), Refusal> {
-        let to_come: usize = self.cuts.values().map(|cut| cut.volumes.len()).sum();
+    ) -> Result<(), CommandRejection> {
+        let to_come: usize = self.barriers.values().map(|barrier| barrier.volumes.len()).sum();
         if self.volumes.len() + to_come + copied.clone().count() > MAX_VOLUMES {
             return Err(validate::limit("volume", MAX_VOLUMES, "volumes"));
         }
@@ -205,7 +213,7 @@ impl State {
         }
         for (tree, more) in trees {
             // A volume in an open barrier already counts as two.
-            let there: usize = self.volumes_of_tree(tree).map(|volume| 1 + usize::from(volume.cut.is_some())).sum();
+            let there: usize = self.volumes_of_tree(tree).map(|volume| 1 + usize::from(volume.barrier.is_some())).sum();
             if there + more > MAX_TREE_VOLUMES {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
                 let of = "volumes, snapshots and clones in one volume tree";
@@ -214,43 +222,43 @@ impl State {
         }
         for (pool, bytes) in bytes.into_iter().filter(|_| written) {
             if let Some(pool) = self.pools.get(pool) {
-                self.room_for(&format!("pool {}", pool.name), pool, ByteCount(bytes), ByteCount(0))?;
+                self.check_overcommit(&format!("pool {}", pool.name), pool, ByteCount(bytes), ByteCount(0))?;
             }
         }
         Ok(())
     }
 
     /// Returns the full name for a new snapshot, after checking that it is valid and free.
-    pub(super) fn new_snapshot_name(&self, volume: &Volume, name: &str) -> Result<String, Refusal> {
+    pub(super) fn new_snapshot_name(&self, volume: &Volume, name: &str) -> Result<String, CommandRejection> {
         let whole = snapshot_name(&volume.name, name)?;
-        self.is_free(&whole, None)?;
+        self.check_name_free(&whole, None)?;
         Ok(whole)
     }
 
     /// Returns the name for a new volume, after checking that it is valid and free.
-    pub(super) fn new_volume_name(&self, name: &str) -> Result<String, Refusal> {
+    pub(super) fn new_volume_name(&self, name: &str) -> Result<String, CommandRejection> {
         let name = validate::name("volume", name)?;
-        self.is_free(&name, None)?;
+        self.check_name_free(&name, None)?;
         Ok(name)
     }
 
     /// Refuses a name that is in use, reserved by an open barrier, or held by a deleted volume's snapshots. `by` is the
     /// volume being renamed, if any.
-    fn is_free(&self, name: &str, by: Option<VolumeId>) -> Result<(), Refusal> {
+    fn check_name_free(&self, name: &str, by: Option<VolumeId>) -> Result<(), CommandRejection> {
         let taken = self.volume_by_name(name).filter(|other| Some(other.id) != by);
-        let promised = self.cuts.values().flat_map(|cut| &cut.volumes).any(|one| one.name == name);
+        let promised = self.barriers.values().flat_map(|barrier| &barrier.volumes).any(|one| one.name == name);
         if taken.is_some() || promised {
             return Err(validate::exists("volume", name));
         }
         // If a volume has this name, the snapshots under the name are its own and no conflict.
         if self.volume_by_name(name).is_none()
-            && let Some((snapshot, _)) = self.names.below(name).next()
+            && let Some((snapshot, _)) = self.names.snapshots_under(name).next()
         {
             let what = format!(
                 "the name is reserved by snapshot {snapshot} of a deleted volume; bring the volume back with \
                      `pflex snapshot restore {snapshot}`, or delete its snapshots first"
             );
-            return Err(Refusal::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
+            return Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
         }
         Ok(())
     }
@@ -273,15 +281,15 @@ impl State {
         if name == old {
             return done(id.get());
         }
-        self.is_free(&name, Some(id))?;
+        self.check_name_free(&name, Some(id))?;
         let mut renamed = vec![(id, name.clone())];
-        renamed.extend(self.names.below(old).map(|(of, id)| (*id, format!("{name}{}", &of[old.len()..]))));
+        renamed.extend(self.names.snapshots_under(old).map(|(of, id)| (*id, format!("{name}{}", &of[old.len()..]))));
         for (id, name) in &renamed {
             if name.len() > MAX_SNAPSHOT_NAME_BYTES {
-                return Err(too_long(name));
+                return Err(name_too_long(name));
             }
             if let Some(volume) = self.volumes.get(*id) {
-                self.not_being_cut(volume)?;
+                self.check_no_open_barrier(volume)?;
             }
         }
         for (id, name) in renamed {
@@ -292,7 +300,7 @@ impl State {
 }
 
 /// Returns a protection that starts now and lasts `for_ms`.
-pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<Protection, Refusal> {
+pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<Protection, CommandRejection> {
     if for_ms == 0 || for_ms > MAX_PROTECTED_MS {
         let what = format!(
             "the protection period must be above 0 and at most {} (10 years), got {}",
@@ -306,12 +314,12 @@ pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<
 }
 
 /// Builds and validates `VOLUME@NAME`.
-fn snapshot_name(volume: &str, name: &str) -> Result<String, Refusal> {
+fn snapshot_name(volume: &str, name: &str) -> Result<String, CommandRejection> {
     let whole = format!("{volume}@{}", validate::name("snapshot", name)?);
-    if whole.len() > MAX_SNAPSHOT_NAME_BYTES { Err(too_long(&whole)) } else { Ok(whole) }
+    if whole.len() > MAX_SNAPSHOT_NAME_BYTES { Err(name_too_long(&whole)) } else { Ok(whole) }
 }
 
-fn too_long(name: &str) -> Refusal {
+fn name_too_long(name: &str) -> CommandRejection {
     let what = format!(
         "the full name of a snapshot, including its volume's, must have at most {MAX_SNAPSHOT_NAME_BYTES} bytes"
     );

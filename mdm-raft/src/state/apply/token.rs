@@ -8,12 +8,12 @@ use pflex_proto::{
     token::Plan,
 };
 
-use super::{Context, Effect, Refusal, done, validate};
+use super::{CommandRejection, Context, Effect, done, validate};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
         State,
-        limits::{MAX_BATCH, MAX_PLANS, MAX_TOKENS, TOKEN_LIFE_MS, TOKEN_RETENTION_MS},
+        limits::{MAX_BATCH, MAX_PLANS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         model::{Access, IoToken, Link, Mapping, Pg, Registration, TokenMode, TokenUse, Volume},
     },
 };
@@ -25,19 +25,23 @@ impl State {
         let id = SdcId(issue.sdc_id);
         let object = format!("sdc {id}");
         let sdc = self.sdcs.get(id);
-        let sdc = sdc.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "no client has this id"))?;
+        let sdc = sdc.ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, &object, "no client has this id"))?;
         let process = validate::process(&object, &issue.process_id)?;
         // S9: only the registered process gets tokens, or two processes with one id would share their rights.
         if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
             let what = "the cluster was restored from a backup; register again first";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if sdc.registration.as_ref().is_none_or(|registration| registration.process != process) {
             let what = format!("process {process} is not the one that registered last; register first");
-            return Err(Refusal::new(ErrorCode::Stale, object, what));
+            return Err(CommandRejection::new(ErrorCode::Stale, object, what));
         }
         if !sdc.approved {
-            return Err(Refusal::new(ErrorCode::Precondition, object, "it is not approved; run `pflex sdc approve`"));
+            return Err(CommandRejection::new(
+                ErrorCode::Precondition,
+                object,
+                "it is not approved; run `pflex sdc approve`",
+            ));
         }
         let coming = issue.volume_ids.len() + issue.plans.len();
         if coming > MAX_BATCH {
@@ -93,20 +97,20 @@ impl State {
             plan: None,
             volume_epoch: volume.epoch,
             issued: context.log_time,
-            expires: LogTime(context.log_time.get() + TOKEN_LIFE_MS),
+            expires: LogTime(context.log_time.get() + TOKEN_LIFETIME_MS),
             mode: volume.token_mode,
             used: TokenUse::default(),
             link: Link::default(),
         };
         if let Some(wanted) = plan {
-            token.plan = Some(self.plan(volume, mapping, wanted)?);
+            token.plan = Some(self.check_per_io_request(volume, mapping, wanted)?);
             (token.from, token.to) = (ByteOffset(wanted.from_byte), ByteOffset(wanted.to_byte));
             token.access = if wanted.write { Access::ReadWrite } else { Access::ReadOnly };
         }
         let mut chain = self.token_chain();
         token.link = token.link_after(chain.head);
         chain.head = token.link;
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.token = counters.token.next();
             counters.token
         });
@@ -116,7 +120,7 @@ impl State {
     }
 
     /// Validates a per-io token request and returns the device and operation that the token is bound to.
-    fn plan(&self, volume: &Volume, mapping: &Mapping, wanted: &proto::IoPlan) -> Result<Plan, String> {
+    fn check_per_io_request(&self, volume: &Volume, mapping: &Mapping, wanted: &proto::IoPlan) -> Result<Plan, String> {
         if volume.token_mode != TokenMode::PerIo {
             return Err("the volume is in lease mode and needs no per-IO tokens".into());
         }
@@ -132,14 +136,14 @@ impl State {
         let device = self.devices.get(device).ok_or_else(|| format!("there is no device {device}"))?;
         let serves = |pg: &Pg| pg.replicas.contains(&device.id);
         // Otherwise a client could fill the used-token table of devices that do not store its data.
-        if !self.group_of(volume, ChunkIndex(from / chunk)).is_some_and(serves) {
+        if !self.pg_of_chunk(volume, ChunkIndex(from / chunk)).is_some_and(serves) {
             return Err(format!("device {} has no replica of the chunk that contains bytes {from} to {to}", device.id));
         }
         let operation = OperationId(if wanted.write { wanted.operation_id } else { 0 });
         Ok(Plan { device: device.id, incarnation: device.incarnation, operation })
     }
 
-    fn group_of(&self, volume: &Volume, chunk: ChunkIndex) -> Option<&Pg> {
+    fn pg_of_chunk(&self, volume: &Volume, chunk: ChunkIndex) -> Option<&Pg> {
         let pool = self.pools.get(volume.pool)?;
         self.pgs.get(PgId { pool: pool.id, index: pg_of(volume.vtree, chunk, pool.pg_count) })
     }
@@ -171,7 +175,7 @@ impl State {
     pub(super) fn ack_tokens(&mut self, ack: &proto::AckTokens) -> Effect {
         let object = format!("sds {}", ack.sds_id);
         if !self.sds.contains(ack.sds_id.into()) {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "no server has this id"));
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no server has this id"));
         }
         if ack.uses.len() > MAX_BATCH {
             return Err(validate::limit(object, MAX_BATCH, "tokens in one ACK"));

@@ -5,7 +5,7 @@ use pflex_proto::{
     rebuild::RebuildPolicy,
 };
 
-use super::{Context, Effect, Refusal, audit::Deed, created, done, rename, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, rename, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -15,8 +15,8 @@ use crate::{
     },
 };
 
-pub(super) fn in_use(kind: &str, name: &str, what: impl Into<String>) -> Refusal {
-    Refusal::new(ErrorCode::InUse, format!("{kind} {name}"), what)
+pub(super) fn in_use(kind: &str, name: &str, what: impl Into<String>) -> CommandRejection {
+    CommandRejection::new(ErrorCode::InUse, format!("{kind} {name}"), what)
 }
 
 impl State {
@@ -32,7 +32,7 @@ impl State {
         if self.domains.len() >= MAX_DOMAINS {
             return Err(validate::limit(format!("domain {name}"), MAX_DOMAINS, "domains"));
         }
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.domain = counters.domain.next();
             counters.domain
         });
@@ -40,8 +40,8 @@ impl State {
         created(id.get(), false)
     }
 
-    pub(super) fn create_domain_deed(create: &proto::CreateDomain) -> Deed {
-        Deed::new("domain.create", format!("domain {}", create.name), "created")
+    pub(super) fn create_domain_event(create: &proto::CreateDomain) -> AuditEvent {
+        AuditEvent::new("domain.create", format!("domain {}", create.name), "created")
     }
 
     /// Creates a pool, which takes all unassigned devices of its domain.
@@ -73,7 +73,7 @@ impl State {
         if self.pools.len() >= MAX_POOLS {
             return Err(validate::limit(object, MAX_POOLS, "pools"));
         }
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.pool = counters.pool.next();
             counters.pool
         });
@@ -86,9 +86,9 @@ impl State {
             first_pg_count: create.pg_count,
             write_policy,
             used: false,
-            left_alone: false,
-            filling: None,
-            no_place: None,
+            rebalance_cancelled: false,
+            fullness: None,
+            placement_problem: None,
             frozen: std::collections::BTreeMap::new(),
             rebuild: RebuildPolicy::default(),
             scrub: None,
@@ -106,9 +106,9 @@ impl State {
         created(id.get(), false)
     }
 
-    pub(super) fn create_pool_deed(create: &proto::CreatePool) -> Deed {
+    pub(super) fn create_pool_event(create: &proto::CreatePool) -> AuditEvent {
         let what = format!("created with {} copies", create.copies);
-        Deed::new("pool.create", format!("pool {}", create.name), what)
+        AuditEvent::new("pool.create", format!("pool {}", create.name), what)
     }
 
     pub(super) fn create_sds(&mut self, create: &proto::CreateSds) -> Effect {
@@ -131,7 +131,7 @@ impl State {
             "" => None,
             set => Some(self.fault_set_or_new(domain, set)?),
         };
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.sds = counters.sds.next();
             counters.sds
         });
@@ -154,16 +154,16 @@ impl State {
     /// Returns whether creating an existing SDS or SDC is tolerated. The restore procedure of 0.3.0 adds newer ones
     /// again, and a catalog may already have restored them. This does not apply to joins, which would take over an
     /// existing component.
-    pub(super) fn may_add_again(&self) -> bool {
+    pub(super) fn tolerates_existing_component(&self) -> bool {
         self.is_recovering() && self.catalog_recovery().is_some()
     }
 
-    pub(super) fn create_sds_deed(create: &proto::CreateSds) -> Deed {
+    pub(super) fn create_sds_event(create: &proto::CreateSds) -> AuditEvent {
         let set = match create.fault_set.as_str() {
             "" => String::new(),
             set => format!(" in fault set {set}"),
         };
-        Deed::new("sds.create", format!("sds {}", create.name), format!("created{set}"))
+        AuditEvent::new("sds.create", format!("sds {}", create.name), format!("created{set}"))
     }
 
     pub(super) fn create_sdc(&mut self, create: &proto::CreateSdc) -> Effect {
@@ -181,7 +181,7 @@ impl State {
         if self.sdcs.len() >= MAX_SDCS {
             return Err(validate::limit(format!("sdc {name}"), MAX_SDCS, "SDCs"));
         }
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.sdc = counters.sdc.next();
             counters.sdc
         });
@@ -190,8 +190,8 @@ impl State {
         created(id.get(), false)
     }
 
-    pub(super) fn create_sdc_deed(create: &proto::CreateSdc) -> Deed {
-        Deed::new("sdc.create", format!("sdc {}", create.name), "created")
+    pub(super) fn create_sdc_event(create: &proto::CreateSdc) -> AuditEvent {
+        AuditEvent::new("sdc.create", format!("sdc {}", create.name), "created")
     }
 
     pub(super) fn delete(&mut self, context: Context, delete: &proto::Delete) -> Effect {
@@ -209,7 +209,7 @@ impl State {
         }
     }
 
-    pub(super) fn delete_deed(delete: &proto::Delete) -> Deed {
+    pub(super) fn delete_event(delete: &proto::Delete) -> AuditEvent {
         let (kind, word) = match delete.kind() {
             proto::Object::Domain => ("domain.delete", "domain"),
             proto::Object::Pool => ("pool.delete", "pool"),
@@ -219,7 +219,7 @@ impl State {
             proto::Object::FaultSet => ("fault-set.delete", "fault-set"),
             proto::Object::Device | proto::Object::Unspecified => ("object.delete", "object"),
         };
-        Deed::new(kind, format!("{word} {}", delete.name), "deleted")
+        AuditEvent::new(kind, format!("{word} {}", delete.name), "deleted")
     }
 
     fn delete_domain(&mut self, name: &str) -> Effect {
@@ -262,10 +262,10 @@ impl State {
         let id = self.named_sds(name)?.id;
         let devices: Vec<DeviceId> = self.devices_of(id).map(|device| device.id).collect();
         if !devices.is_empty() {
-            self.not_recovering(&format!("sds {name}"))?;
+            self.check_not_recovering(&format!("sds {name}"))?;
         }
         for device in self.devices_of(id) {
-            let left = self.copies_on(device.id);
+            let left = self.replicas_on(device.id);
             if device.draining.is_none() || left > 0 {
                 let copies = if left == 0 { String::new() } else { format!(" with {left} replicas") };
                 let what = format!(
@@ -279,7 +279,7 @@ impl State {
         // All remaining devices are drained and empty.
         devices.into_iter().for_each(|device| drop(self.devices.remove(device)));
         self.sds.remove(id);
-        self.forget_component(Component { kind: Kind::Sds, id: id.get() });
+        self.remove_component_rows(Component { kind: Kind::Sds, id: id.get() });
         done(id.get())
     }
 
@@ -290,12 +290,12 @@ impl State {
             return Err(in_use("sdc", name, format!("volume {volume} is mapped to it; unmap it first")));
         }
         self.sdcs.remove(id);
-        self.forget_component(Component { kind: Kind::Sdc, id: id.get() });
+        self.remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
         done(id.get())
     }
 
     /// Removes the health, host metadata and registration history of a deleted component.
-    pub(in crate::state) fn forget_component(&mut self, component: Component) {
+    pub(in crate::state) fn remove_component_rows(&mut self, component: Component) {
         self.health.remove(component);
         self.metadata.remove(component);
         let history: Vec<_> = self

@@ -10,66 +10,70 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::{
     ids::{ByteCount, LayerId, LogTime, PoolId, Revision, VolumeEpoch, VolumeId, VtreeId},
     pb,
-    tree::{Counts, Tree},
+    tree::{LayerResolution, Tree},
 };
 use prost::Message as _;
 
-use super::{Refusal, validate};
+use super::{CommandRejection, validate};
 use crate::{
     command::proto,
     state::{
         State,
-        layers::{raise, skip_after_restore},
-        limits::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_GROUPS},
-        model::{CutId, KnownTree, Minute, PolicyId, Protection, Tick, Volume, VolumeData, VolumeTree},
+        layers::{add_top_layer, skip_after_restore},
+        limits::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_PGS},
+        model::{BarrierId, Minute, PolicyId, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree},
     },
 };
 
 impl State {
     /// Validates the trees in a report and returns those that can still be adopted.
-    pub(super) fn reported_trees(&self, object: &str, report: &proto::ReportGroups) -> Result<Vec<KnownTree>, Refusal> {
+    pub(super) fn reported_trees(
+        &self,
+        object: &str,
+        report: &proto::ReportGroups,
+    ) -> Result<Vec<ReportedTree>, CommandRejection> {
         let last = self.counters().volume;
         let known = report.trees.iter().map(|bytes| {
-            decode_known_tree(bytes).and_then(|known| match known.volumes.iter().find(|volume| volume.id > last) {
+            decode_reported_tree(bytes).and_then(|known| match known.volumes.iter().find(|volume| volume.id > last) {
                 Some(volume) => Err(format!("volume {} was never created", volume.id)),
                 None => Ok(known),
             })
         });
-        let mut known: Vec<KnownTree> = known
+        let mut known: Vec<ReportedTree> = known
             .collect::<Result<_, String>>()
             .map_err(|why| validate::invalid(object, format!("it reported an invalid volume tree: {why}")))?;
         if !self.is_recovering() {
             let dormant = self.dormant_pools();
             known.retain(|known| dormant.contains(&known.tree.pool));
         }
-        let new = known.iter().filter(|known| !self.known_trees.contains(known.tree.id)).count();
-        if self.known_trees.len() + new > MAX_UNKNOWN_GROUPS {
-            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "reported volume trees"));
+        let new = known.iter().filter(|known| !self.reported_trees.contains(known.tree.id)).count();
+        if self.reported_trees.len() + new > MAX_UNKNOWN_PGS {
+            return Err(validate::limit(object, MAX_UNKNOWN_PGS, "reported volume trees"));
         }
         Ok(known)
     }
 
     /// Stores the newest report of each tree.
-    pub(super) fn note_trees(&mut self, reported: Vec<KnownTree>) {
+    pub(super) fn store_reported_trees(&mut self, reported: Vec<ReportedTree>) {
         for known in reported {
-            let newer = |before: &KnownTree| before.tree.changed < known.tree.changed;
-            if self.known_trees.get(known.tree.id).is_none_or(newer) {
-                self.known_trees.put(known);
+            let newer = |before: &ReportedTree| before.tree.changed < known.tree.changed;
+            if self.reported_trees.get(known.tree.id).is_none_or(newer) {
+                self.reported_trees.put(known);
             }
         }
     }
 
     /// Rejects ending the recovery while a server without layer support would overwrite closed layers of a reported
     /// tree.
-    pub(super) fn follow_known_trees(&self) -> Result<(), Refusal> {
-        let pools: BTreeSet<PoolId> = self.known_trees.values().map(|known| known.tree.pool).collect();
-        pools.into_iter().try_for_each(|pool| self.follows_layers(pool))
+    pub(super) fn check_layer_support_for_reports(&self) -> Result<(), CommandRejection> {
+        let pools: BTreeSet<PoolId> = self.reported_trees.values().map(|known| known.tree.pool).collect();
+        pools.into_iter().try_for_each(|pool| self.check_layer_support(pool))
     }
 
     /// Returns the reported trees that changed after the backup.
-    pub(super) fn trees_after_backup(&self) -> impl Iterator<Item = &KnownTree> {
+    pub(super) fn trees_after_backup(&self) -> impl Iterator<Item = &ReportedTree> {
         let backup = self.cluster().map(|cluster| cluster.revision_of_backup).unwrap_or_default();
-        self.known_trees.values().filter(move |known| known.tree.changed > backup)
+        self.reported_trees.values().filter(move |known| known.tree.changed > backup)
     }
 
     /// Marks pools with reported trees as used: a pool that was empty in the backup may have received data since.
@@ -83,14 +87,14 @@ impl State {
     /// Replaces the trees of `pools` with their newer reported versions and returns the ids of those that have volumes.
     /// A migrated volume leaves its old tree only if that tree's pool is `unserved` since the restore.
     pub(super) fn adopt_trees(&mut self, pools: &BTreeSet<PoolId>, unserved: &BTreeSet<PoolId>) -> BTreeSet<VtreeId> {
-        let is_idle = |volume: &Volume| volume.cut.is_none() && self.move_of(volume).is_none();
-        let fits = |KnownTree { tree, .. }: &&KnownTree| {
+        let is_idle = |volume: &Volume| volume.barrier.is_none() && self.move_of(volume).is_none();
+        let fits = |ReportedTree { tree, .. }: &&ReportedTree| {
             pools.contains(&tree.pool)
                 && self.pgs_of(tree.pool).next().is_some()
                 && self.volumes_of_tree(tree.id).all(|volume| volume.pool == tree.pool && is_idle(volume))
         };
-        let mut all: Vec<KnownTree> = self.trees_after_backup().filter(fits).cloned().collect();
-        for KnownTree { tree, volumes } in &mut all {
+        let mut all: Vec<ReportedTree> = self.trees_after_backup().filter(fits).cloned().collect();
+        for ReportedTree { tree, volumes } in &mut all {
             let follows = |now: &Volume| now.vtree <= tree.id && unserved.contains(&now.pool) && is_idle(now);
             volumes.retain(|volume| self.volumes.get(volume.id).is_none_or(follows));
             // L5: the head layers may already have been raised once.
@@ -98,12 +102,12 @@ impl State {
             tree.layers.runs = present.map(|tree| tree.layers.runs).fold(tree.layers.runs, u32::max);
         }
         // A migrated volume is in a tree with a higher id, which comes later and wins.
-        let homes: BTreeMap<VolumeId, VtreeId> =
+        let assignment: BTreeMap<VolumeId, VtreeId> =
             all.iter().flat_map(|known| &known.volumes).map(|volume| (volume.id, volume.vtree)).collect();
         let mut adopted = BTreeSet::new();
-        for KnownTree { tree, volumes } in all {
+        for ReportedTree { tree, volumes } in all {
             let before: Vec<VolumeId> = self.volumes_of_tree(tree.id).map(|volume| volume.id).collect();
-            for gone in before.iter().filter(|id| homes.get(id).is_none_or(|home| *home < tree.id)) {
+            for gone in before.iter().filter(|id| assignment.get(id).is_none_or(|home| *home < tree.id)) {
                 let mappings: Vec<_> = self.mappings_of(*gone).map(|mapping| (*gone, mapping.sdc)).collect();
                 for key in mappings {
                     self.mappings.remove(key);
@@ -124,8 +128,8 @@ impl State {
             skip_after_restore(&mut layers);
             self.trees.put(VolumeTree { layers, ..tree });
         }
-        self.part_names(&adopted);
-        let trees: BTreeSet<VtreeId> = homes.into_values().collect();
+        self.resolve_name_collisions(&adopted);
+        let trees: BTreeSet<VtreeId> = assignment.into_values().collect();
         self.account_for(&trees);
         trees
     }
@@ -137,19 +141,19 @@ impl State {
         let heads: Vec<_> = written.map(|volume| (volume.id, volume.vtree, volume.head)).collect();
         for (id, tree, head) in heads {
             let mut raised = None;
-            self.trees.update(tree, |tree| raised = raise(&mut tree.layers, head));
+            self.trees.update(tree, |tree| raised = add_top_layer(&mut tree.layers, head));
             self.volumes.update(id, |volume| volume.head = raised.unwrap_or(head));
         }
     }
 
     /// Renames adopted volumes whose names collide with another volume, for example one from the backup.
-    fn part_names(&mut self, adopted: &BTreeSet<VolumeId>) {
+    fn resolve_name_collisions(&mut self, adopted: &BTreeSet<VolumeId>) {
         if adopted.is_empty() {
             return;
         }
         let others = self.volumes.values().filter(|volume| !adopted.contains(&volume.id));
         let mut names: BTreeSet<String> = others.map(|volume| volume.name.clone()).collect();
-        names.extend(self.cuts.values().flat_map(|cut| &cut.volumes).map(|one| one.name.clone()));
+        names.extend(self.barriers.values().flat_map(|barrier| &barrier.volumes).map(|one| one.name.clone()));
         for id in adopted {
             let Some(name) = self.volumes.get(*id).map(|volume| volume.name.clone()) else { continue };
             if !names.insert(name) {
@@ -161,7 +165,7 @@ impl State {
     }
 }
 
-pub(super) fn decode_known_tree(bytes: &[u8]) -> Result<KnownTree, String> {
+pub(super) fn decode_reported_tree(bytes: &[u8]) -> Result<ReportedTree, String> {
     let message = pb::KnownTree::decode(bytes).map_err(|why| why.to_string())?;
     let raw = message.tree.ok_or("the tree is missing")?;
     let layers = Tree::try_from(&raw).map_err(|why| why.to_string())?;
@@ -176,18 +180,19 @@ pub(super) fn decode_known_tree(bytes: &[u8]) -> Result<KnownTree, String> {
     if (message.volumes.is_empty() && tree.layers != Tree::new()) || message.volumes.len() > MAX_TREE_VOLUMES {
         return Err(format!("tree {} has {} volumes", tree.id, message.volumes.len()));
     }
-    let volumes = message.volumes.into_iter().map(|volume| known_volume(&tree, volume)).collect::<Result<_, _>>()?;
-    Ok(KnownTree { tree, volumes })
+    let volumes =
+        message.volumes.into_iter().map(|volume| decode_reported_volume(&tree, volume)).collect::<Result<_, _>>()?;
+    Ok(ReportedTree { tree, volumes })
 }
 
-pub(super) fn known_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume, String> {
+pub(super) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume, String> {
     let (id, layer) = (VolumeId(raw.id), LayerId(raw.layer_id));
     let head = raw.head_layer_id.map_or(layer, LayerId);
     let named = raw.name.len() <= MAX_SNAPSHOT_NAME_BYTES
         && raw.name.split('@').all(|part| validate::name("volume", part).is_ok());
     let size = raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::geometry::BLOCK_SIZE.into());
-    let lives = tree.layers.counts(head) == Counts::As(head);
-    if !named || !size || !lives || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
+    let incarnations = tree.layers.resolve(head) == LayerResolution::Live(head);
+    if !named || !size || !incarnations || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
         return Err(format!("volume {id} is invalid: {} bytes in layer {head}", raw.size_bytes));
     }
     let token_mode = validate::token_mode(raw.token_mode).map_err(|_| format!("volume {id} has no token mode"))?;
@@ -208,10 +213,10 @@ pub(super) fn known_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume,
         data: VolumeData::Presumed,
         wrapped_key: raw.wrapped_key,
         frozen: raw.frozen,
-        of: (raw.snapshot_of != 0).then_some(VolumeId(raw.snapshot_of)),
+        snapshot_of: (raw.snapshot_of != 0).then_some(VolumeId(raw.snapshot_of)),
         // Any open snapshot barrier is dropped. The volume can keep the barrier's new head layer.
-        cut: None,
-        taken: (raw.taken_by != 0).then_some(CutId(raw.taken_by)),
+        barrier: None,
+        created_by_barrier: (raw.taken_by != 0).then_some(BarrierId(raw.taken_by)),
         policy: None,
         tick: (raw.policy_id != 0).then_some(tick),
         protected,

@@ -5,7 +5,7 @@
 
 use pflex_proto::ids::VolumeId;
 
-use super::{Context, Effect, Refusal, audit::Deed, done, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::State,
@@ -14,8 +14,9 @@ use crate::{
 impl State {
     pub(super) fn undelete_volume(&mut self, context: Context, undelete: &proto::UndeleteVolume) -> Effect {
         let snapshot = self.named_snapshot(&undelete.snapshot)?.clone();
-        let refuse = |what: &str| Refusal::new(ErrorCode::Precondition, format!("snapshot {}", snapshot.name), what);
-        if snapshot.of.is_some_and(|volume| self.volumes.contains(volume)) {
+        let refuse =
+            |what: &str| CommandRejection::new(ErrorCode::Precondition, format!("snapshot {}", snapshot.name), what);
+        if snapshot.snapshot_of.is_some_and(|volume| self.volumes.contains(volume)) {
             return Err(refuse("its volume exists; `pflex snapshot restore` replaces the volume's content"));
         }
         if !snapshot.frozen {
@@ -27,21 +28,24 @@ impl State {
         if self.volume_by_name(name).is_some() {
             return Err(validate::exists("volume", name));
         }
-        self.not_being_moved(&snapshot)?;
-        self.not_recovering(&format!("volume {name}"))?;
-        self.not_dormant(snapshot.pool)?;
+        self.check_not_moving(&snapshot)?;
+        self.check_not_recovering(&format!("volume {name}"))?;
+        self.check_not_dormant(snapshot.pool)?;
         let id = self.add_clone(context, &snapshot, name.to_owned())?;
-        let siblings: Vec<VolumeId> =
-            self.all_snapshots().filter(|other| other.of == snapshot.of).map(|other| other.id).collect();
+        let siblings: Vec<VolumeId> = self
+            .all_snapshots()
+            .filter(|other| other.snapshot_of == snapshot.snapshot_of)
+            .map(|other| other.id)
+            .collect();
         for sibling in siblings {
-            self.volumes.update(sibling, |sibling| sibling.of = Some(id));
+            self.volumes.update(sibling, |sibling| sibling.snapshot_of = Some(id));
         }
         done(id.get())
     }
 
-    pub(super) fn undelete_volume_deed(undelete: &proto::UndeleteVolume) -> Deed {
+    pub(super) fn undelete_volume_event(undelete: &proto::UndeleteVolume) -> AuditEvent {
         let name = undelete.snapshot.split('@').next().unwrap_or_default();
         let what = format!("restored from {} after it was deleted", undelete.snapshot);
-        Deed::new("volume.restore", format!("volume {name}"), what)
+        AuditEvent::new("volume.restore", format!("volume {name}"), what)
     }
 }

@@ -2,7 +2,7 @@
 
 use pflex_proto::roles::Role;
 
-use super::{Context, Effect, Refusal, audit::Deed, created, done, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -31,9 +31,9 @@ impl State {
         created(id.0, false)
     }
 
-    pub(super) fn create_user_deed(create: &proto::CreateUser) -> Deed {
-        let role = Role::from_log(create.role()).map_or("nobody", Role::word);
-        Deed::new("user.create", format!("user {}", create.name), format!("created as {role}"))
+    pub(super) fn create_user_event(create: &proto::CreateUser) -> AuditEvent {
+        let role = Role::from_log(create.role()).map_or("nobody", Role::label);
+        AuditEvent::new("user.create", format!("user {}", create.name), format!("created as {role}"))
     }
 
     /// Changes a user's role, password or disabled flag, and revokes the user's sessions and login codes. API keys
@@ -57,15 +57,15 @@ impl State {
         done(id.0)
     }
 
-    pub(super) fn change_user_deed(change: &proto::ChangeUser) -> Deed {
+    pub(super) fn change_user_event(change: &proto::ChangeUser) -> AuditEvent {
         let role = change.role.and_then(|_| Role::from_log(change.role()));
         let said = [
-            role.map(|role| format!("is {} now", role.word())),
+            role.map(|role| format!("is {} now", role.label())),
             change.disabled.map(|disabled| if disabled { "was disabled" } else { "was enabled" }.to_owned()),
             (!change.password_hash.is_empty()).then(|| "has a new password".to_owned()),
         ];
         let said: Vec<String> = said.into_iter().flatten().collect();
-        Deed::new("user.change", format!("user {}", change.name), said.join(", "))
+        AuditEvent::new("user.change", format!("user {}", change.name), said.join(", "))
     }
 
     pub(super) fn delete_user(&mut self, delete: &proto::DeleteUser) -> Effect {
@@ -78,60 +78,60 @@ impl State {
         done(id.0)
     }
 
-    pub(super) fn delete_user_deed(delete: &proto::DeleteUser) -> Deed {
-        Deed::new("user.delete", format!("user {}", delete.name), "deleted, including logins and API keys")
+    pub(super) fn delete_user_event(delete: &proto::DeleteUser) -> AuditEvent {
+        AuditEvent::new("user.delete", format!("user {}", delete.name), "deleted, including logins and API keys")
     }
 
-    pub(super) fn named_user(&self, name: &str) -> Result<UserId, Refusal> {
+    pub(super) fn named_user(&self, name: &str) -> Result<UserId, CommandRejection> {
         self.user_by_name(name).map(|user| user.id).ok_or_else(|| validate::not_found("user", name))
     }
 
     /// Turns mandatory authentication on or off.
-    pub(super) fn close_access(&mut self, close: &proto::CloseAccess) -> Effect {
+    pub(super) fn set_authentication_required(&mut self, close: &proto::CloseAccess) -> Effect {
         let Some(cluster) = self.cluster().cloned() else {
-            return Err(Refusal::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));
+            return Err(CommandRejection::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));
         };
-        self.config.put(ConfigRow::Cluster(Cluster { closed: !close.open, ..cluster }));
+        self.config.put(ConfigRow::Cluster(Cluster { requires_authentication: !close.open, ..cluster }));
         done(0_u64)
     }
 
     /// Records an audit event for rejected callers. Changes no other state.
-    pub(super) fn note_refusals(&mut self, context: Context, note: &proto::NoteRefusals) -> Effect {
+    pub(super) fn record_rejected_callers(&mut self, context: Context, note: &proto::NoteRefusals) -> Effect {
         if note.callers.is_empty() || note.callers.len() > MAX_REFUSED_CALLERS {
             let what = format!("a report must have 1 to {MAX_REFUSED_CALLERS} callers, got {}", note.callers.len());
             return Err(validate::invalid("refusals", what));
         }
-        let mut deeds = Vec::new();
+        let mut audit_events = Vec::new();
         for caller in &note.callers {
             let who = validate::text("refusals", "caller", &caller.who)?;
             let what = validate::text("refusals", "reason", &caller.what)?;
             let times = if caller.times == 1 { String::new() } else { format!(" {} times", caller.times) };
-            deeds.push(Deed::new("access.refused", who, format!("was refused{times}: {what}")));
+            audit_events.push(AuditEvent::new("access.refused", who, format!("was refused{times}: {what}")));
         }
-        let deed = match deeds.len() {
-            1 => deeds.remove(0),
-            _ => Deed::of_several("access.refused", deeds),
+        let audit_event = match audit_events.len() {
+            1 => audit_events.remove(0),
+            _ => AuditEvent::merged("access.refused", audit_events),
         };
-        self.put_event(context, deed.severe(Severity::Warning));
+        self.put_event(context, audit_event.with_severity(Severity::Warning));
         done(0_u64)
     }
 
-    pub(super) fn close_access_deed(close: &proto::CloseAccess) -> Deed {
+    pub(super) fn authentication_required_event(close: &proto::CloseAccess) -> AuditEvent {
         if close.open {
             let what = "authentication is off: the API accepts requests from anyone who can reach it";
-            return Deed::new("cluster.open", "cluster", what).severe(Severity::Warning);
+            return AuditEvent::new("cluster.open", "cluster", what).with_severity(Severity::Warning);
         }
-        Deed::new("cluster.close", "cluster", "authentication is on: the API accepts only authenticated requests")
+        AuditEvent::new("cluster.close", "cluster", "authentication is on: the API accepts only authenticated requests")
     }
 }
 
 /// Converts a command's role field, rejecting an unspecified role.
-pub(super) fn role(object: &str, role: proto::Role) -> Result<Role, Refusal> {
+pub(super) fn role(object: &str, role: proto::Role) -> Result<Role, CommandRejection> {
     Role::from_log(role).ok_or_else(|| validate::invalid(object, "it needs a role: monitor, operator or admin"))
 }
 
 /// Validates a password hash computed by an MDM. The password itself never reaches the log.
-fn password(user: &str, hash: &str) -> Result<String, Refusal> {
+fn password(user: &str, hash: &str) -> Result<String, CommandRejection> {
     if hash.starts_with("$argon2") && hash.len() <= MAX_TEXT_BYTES {
         return Ok(hash.to_owned());
     }
@@ -144,6 +144,6 @@ trait FromLog: Sized {
 
 impl FromLog for Role {
     fn from_log(role: proto::Role) -> Option<Self> {
-        u32::try_from(i32::from(role)).ok().and_then(Self::of)
+        u32::try_from(i32::from(role)).ok().and_then(Self::from_code)
     }
 }

@@ -3,7 +3,7 @@
 use pflex_common::registration::quoted;
 use pflex_proto::ids::{Incarnation, ProcessId};
 
-use super::Refusal;
+use super::CommandRejection;
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -13,33 +13,33 @@ use crate::{
     },
 };
 
-pub(super) fn invalid(object: impl Into<String>, what: impl Into<String>) -> Refusal {
-    Refusal::new(ErrorCode::Invalid, object, what)
+pub(super) fn invalid(object: impl Into<String>, what: impl Into<String>) -> CommandRejection {
+    CommandRejection::new(ErrorCode::Invalid, object, what)
 }
 
-pub(super) fn not_found(kind: &str, name: &str) -> Refusal {
-    Refusal::new(
+pub(super) fn not_found(kind: &str, name: &str) -> CommandRejection {
+    CommandRejection::new(
         ErrorCode::NotFound,
         format!("{kind} {name}"),
         format!("there is no {kind} with this name; see `pflex {kind} list`"),
     )
 }
 
-pub(super) fn exists(kind: &str, name: &str) -> Refusal {
-    Refusal::new(
+pub(super) fn exists(kind: &str, name: &str) -> CommandRejection {
+    CommandRejection::new(
         ErrorCode::AlreadyExists,
         format!("{kind} {name}"),
         format!("this {kind} name is already in use; choose another"),
     )
 }
 
-pub(super) fn limit(object: impl Into<String>, limit: usize, of: &str) -> Refusal {
-    Refusal::new(ErrorCode::Limit, object, format!("the limit of {limit} {of} is reached; see `pflex limits`"))
+pub(super) fn limit(object: impl Into<String>, limit: usize, of: &str) -> CommandRejection {
+    CommandRejection::new(ErrorCode::Limit, object, format!("the limit of {limit} {of} is reached; see `pflex limits`"))
 }
 
 /// Letters, digits, `.`, `_` and `-`, beginning with a letter or digit: safe in a URI, a file name, a metric label and
 /// beside the `@` of a snapshot.
-pub(super) fn name(kind: &str, name: &str) -> Result<String, Refusal> {
+pub(super) fn name(kind: &str, name: &str) -> Result<String, CommandRejection> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let good = name.len() <= MAX_NAME_BYTES
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -54,25 +54,25 @@ pub(super) fn name(kind: &str, name: &str) -> Result<String, Refusal> {
 }
 
 /// Checks the length of free text that will be stored.
-pub(super) fn text(object: &str, field: &str, text: &str) -> Result<String, Refusal> {
+pub(super) fn text(object: &str, field: &str, text: &str) -> Result<String, CommandRejection> {
     if text.len() <= MAX_TEXT_BYTES {
         return Ok(text.to_owned());
     }
     Err(invalid(object, format!("its {field} has {} bytes, and the maximum is {MAX_TEXT_BYTES}", text.len())))
 }
 
-pub(super) fn process(object: &str, bytes: &[u8]) -> Result<ProcessId, Refusal> {
+pub(super) fn process(object: &str, bytes: &[u8]) -> Result<ProcessId, CommandRejection> {
     ProcessId::from_slice(bytes).map_err(|why| invalid(object, format!("its process id is not a UUID: {why}")))
 }
 
-pub(super) fn incarnation(object: &str, raw: u64) -> Result<Incarnation, Refusal> {
+pub(super) fn incarnation(object: &str, raw: u64) -> Result<Incarnation, CommandRejection> {
     if raw == 0 {
         return Err(invalid(object, "incarnation 0 is invalid: the first open of a device raises it to 1"));
     }
     Ok(Incarnation(raw))
 }
 
-pub(super) fn kind(raw: i32) -> Result<Kind, Refusal> {
+pub(super) fn kind(raw: i32) -> Result<Kind, CommandRejection> {
     match proto::Kind::try_from(raw) {
         Ok(proto::Kind::Mdm) => Ok(Kind::Mdm),
         Ok(proto::Kind::Sds) => Ok(Kind::Sds),
@@ -82,7 +82,7 @@ pub(super) fn kind(raw: i32) -> Result<Kind, Refusal> {
     }
 }
 
-pub(super) fn write_policy(raw: i32) -> Result<WritePolicy, Refusal> {
+pub(super) fn write_policy(raw: i32) -> Result<WritePolicy, CommandRejection> {
     match proto::WritePolicy::try_from(raw) {
         Ok(proto::WritePolicy::Unspecified | proto::WritePolicy::Sync) => Ok(WritePolicy::Sync),
         Ok(proto::WritePolicy::Writeback) => Ok(WritePolicy::Writeback),
@@ -90,7 +90,7 @@ pub(super) fn write_policy(raw: i32) -> Result<WritePolicy, Refusal> {
     }
 }
 
-pub(super) fn token_mode(raw: i32) -> Result<TokenMode, Refusal> {
+pub(super) fn token_mode(raw: i32) -> Result<TokenMode, CommandRejection> {
     match proto::TokenMode::try_from(raw) {
         Ok(proto::TokenMode::Unspecified | proto::TokenMode::Lease) => Ok(TokenMode::Lease),
         Ok(proto::TokenMode::PerIo) => Ok(TokenMode::PerIo),
@@ -98,7 +98,7 @@ pub(super) fn token_mode(raw: i32) -> Result<TokenMode, Refusal> {
     }
 }
 
-pub(super) fn access(raw: i32) -> Result<Access, Refusal> {
+pub(super) fn access(raw: i32) -> Result<Access, CommandRejection> {
     match proto::Access::try_from(raw) {
         Ok(proto::Access::Unspecified | proto::Access::ReadWrite) => Ok(Access::ReadWrite),
         Ok(proto::Access::ReadOnly) => Ok(Access::ReadOnly),
@@ -106,7 +106,7 @@ pub(super) fn access(raw: i32) -> Result<Access, Refusal> {
     }
 }
 
-pub(super) fn addresses(object: &str, raw: Option<&proto::Addresses>) -> Result<Addresses, Refusal> {
+pub(super) fn addresses(object: &str, raw: Option<&proto::Addresses>) -> Result<Addresses, CommandRejection> {
     let Some(raw) = raw else { return Ok(Addresses::default()) };
     let address = |field: &str, value: &str| text(object, field, value);
     Ok(Addresses {
@@ -121,7 +121,7 @@ pub(super) fn addresses(object: &str, raw: Option<&proto::Addresses>) -> Result<
 
 macro_rules! named {
     ($($function:ident, $lookup:ident, $kind:literal: $row:ident;)*) => {$(
-        pub(super) fn $function(&self, name: &str) -> Result<&$row, Refusal> {
+        pub(super) fn $function(&self, name: &str) -> Result<&$row, CommandRejection> {
             self.$lookup(name).ok_or_else(|| not_found($kind, name))
         }
     )*};
@@ -138,14 +138,14 @@ impl State {
     }
 
     /// Returns the named domain, or the only domain if `name` is empty.
-    pub(super) fn domain_or_only(&self, name: &str) -> Result<&Domain, Refusal> {
+    pub(super) fn domain_or_only(&self, name: &str) -> Result<&Domain, CommandRejection> {
         if !name.is_empty() {
             return self.named_domain(name);
         }
         let mut domains = self.all_domains();
         match (domains.next(), domains.next()) {
             (Some(only), None) => Ok(only),
-            (None, _) => Err(Refusal::new(
+            (None, _) => Err(CommandRejection::new(
                 ErrorCode::Precondition,
                 "domain",
                 "none exists yet; create one with `pflex domain create NAME`",
@@ -155,14 +155,14 @@ impl State {
     }
 
     /// Returns the named pool, or the only pool if `name` is empty.
-    pub(super) fn pool_or_only(&self, name: &str) -> Result<&Pool, Refusal> {
+    pub(super) fn pool_or_only(&self, name: &str) -> Result<&Pool, CommandRejection> {
         if !name.is_empty() {
             return self.named_pool(name);
         }
         let mut pools = self.all_pools();
         match (pools.next(), pools.next()) {
             (Some(only), None) => Ok(only),
-            (None, _) => Err(Refusal::new(
+            (None, _) => Err(CommandRejection::new(
                 ErrorCode::Precondition,
                 "pool",
                 "none exists yet; create one with `pflex pool create NAME`",

@@ -6,7 +6,7 @@ use pflex_proto::{
     ids::{ByteCount, LayerId, SdcId, VolumeEpoch, VolumeId, VtreeId},
 };
 
-use super::{Context, Effect, Refusal, audit::Deed, created, done, double, validate};
+use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, double, validate};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
@@ -40,13 +40,13 @@ impl State {
         let pool_id = pool.id;
         if self.pgs_of(pool_id).next().is_none() {
             let what = self.describe_unplaced(pool);
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.room_for(&object, pool, size, ByteCount(0))?;
+        self.check_overcommit(&object, pool, size, ByteCount(0))?;
         if self.volumes.len() >= MAX_VOLUMES {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
-        let id = self.take_id(|counters| {
+        let id = self.allocate_id(|counters| {
             counters.volume = counters.volume.next();
             counters.volume
         });
@@ -66,9 +66,9 @@ impl State {
             data: VolumeData::Presumed,
             wrapped_key: create.wrapped_key.clone(),
             frozen: false,
-            of: None,
-            cut: None,
-            taken: None,
+            snapshot_of: None,
+            barrier: None,
+            created_by_barrier: None,
             policy: None,
             tick: None,
             protected: None,
@@ -76,14 +76,20 @@ impl State {
         created(id.get(), false)
     }
 
-    pub(super) fn create_volume_deed(create: &proto::CreateVolume) -> Deed {
+    pub(super) fn create_volume_event(create: &proto::CreateVolume) -> AuditEvent {
         let encrypted = if create.wrapped_key.is_empty() { "" } else { ", encrypted" };
         let what = format!("created with {}{encrypted}", format_size(create.size_bytes));
-        Deed::new("volume.create", format!("volume {}", create.name), what)
+        AuditEvent::new("volume.create", format!("volume {}", create.name), what)
     }
 
     /// Checks that provisioning `size` bytes in place of `freed` bytes stays within the pool's over-commit limit.
-    pub(super) fn room_for(&self, object: &str, pool: &Pool, size: ByteCount, freed: ByteCount) -> Result<(), Refusal> {
+    pub(super) fn check_overcommit(
+        &self,
+        object: &str,
+        pool: &Pool,
+        size: ByteCount,
+        freed: ByteCount,
+    ) -> Result<(), CommandRejection> {
         let usage = self.space_of(pool);
         let total = (usage.provisioned.get() - freed.get()).saturating_add(size.get());
         if total <= usage.limit().get() {
@@ -96,7 +102,7 @@ impl State {
             format_size(total),
             format_size(usage.limit().get())
         );
-        Err(Refusal::new(ErrorCode::NoCapacity, object, what))
+        Err(CommandRejection::new(ErrorCode::NoCapacity, object, what))
     }
 
     /// Grows a volume. Shrinking needs a snapshot barrier instead (S16).
@@ -111,24 +117,24 @@ impl State {
                 format_size(old.get()),
                 format_size(size.get())
             );
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if volume.frozen && size != old {
             let what = "it is a read-only snapshot and cannot be resized; clone it, or run `pflex snapshot \
                  make-writable` first";
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.not_being_cut(volume)?;
+        self.check_no_open_barrier(volume)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| !volume.frozen) {
-            self.room_for(&object, pool, size, old)?;
+            self.check_overcommit(&object, pool, size, old)?;
         }
         self.volumes.update(id, |volume| volume.size = size);
         done(id.get())
     }
 
-    pub(super) fn resize_volume_deed(resize: &proto::ResizeVolume) -> Deed {
+    pub(super) fn resize_volume_event(resize: &proto::ResizeVolume) -> AuditEvent {
         let what = format!("resized to {}", format_size(resize.size_bytes));
-        Deed::new("volume.resize", format!("volume {}", resize.name), what)
+        AuditEvent::new("volume.resize", format!("volume {}", resize.name), what)
     }
 
     /// Maps a volume to an SDC, or updates the access and limits of an existing mapping. A downgrade to read-only
@@ -138,19 +144,19 @@ impl State {
             self.named_volume(&map.volume).map(|volume| (volume.id, volume.pool, volume.frozen))?;
         let sdc = self.named_sdc(&map.sdc)?;
         if let Some(process) = &sdc.registration
-            && let Some(pool) = self.pools.get(pool).filter(|pool| pool.has_doubled() && process.ignores_doubling())
+            && let Some(pool) = self.pools.get(pool).filter(|pool| pool.is_split() && process.lacks_split_support())
         {
-            return Err(double::does_not_follow(format!("sdc {}", sdc.name), pool));
+            return Err(double::lacks_split_support(format!("sdc {}", sdc.name), pool));
         }
         let sdc = sdc.id;
         let access = validate::access(map.access)?;
         if frozen && access == Access::ReadWrite {
             let what = "it is a read-only snapshot; map it read-only, or run `pflex snapshot make-writable` first";
-            return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
         }
         if access == Access::ReadWrite && self.is_limited_to_reading(volume) {
             let what = "its access limit is read-only; map it read-only, or raise the limit first";
-            return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
         }
         let before = self.mapping(volume, sdc).cloned();
         if before.is_none() && self.mappings_of(volume).count() >= MAX_MAPPINGS_PER_VOLUME {
@@ -165,7 +171,7 @@ impl State {
         let revoked = if reduced {
             Some(self.revoke_tokens(context, volume))
         } else {
-            again.then(|| self.revoked_by_now(context, volume))
+            again.then(|| self.revocation_answer(context, volume))
         };
         self.mappings.put(Mapping {
             volume,
@@ -177,14 +183,14 @@ impl State {
         revoked.map_or_else(|| done(volume.get()), |revoked| Ok(Answer::Unmapped(revoked)))
     }
 
-    pub(super) fn map_volume_deed(map: &proto::MapVolume) -> Deed {
+    pub(super) fn map_volume_event(map: &proto::MapVolume) -> AuditEvent {
         let limits = match (map.iops_limit, map.bandwidth_limit) {
             (0, 0) => String::new(),
             (iops, bandwidth) => format!(", limits: {}, {}", describe_iops(iops), describe_bandwidth(bandwidth)),
         };
         let access = if map.access() == proto::Access::ReadOnly { "read-only" } else { "read-write" };
         let what = format!("mapped to client {}, {access}{}", map.sdc, limits);
-        Deed::new("volume.map", format!("volume {}", map.volume), what)
+        AuditEvent::new("volume.map", format!("volume {}", map.volume), what)
     }
 
     /// Changes a mapping's rate limits. Tokens and sessions stay valid, and clients get the limits from the cluster
@@ -194,7 +200,11 @@ impl State {
         let sdc = self.named_sdc(&limit.sdc)?.id;
         let Some(mapping) = self.mapping(volume, sdc).cloned() else {
             let object = format!("volume {}", limit.volume);
-            return Err(Refusal::new(ErrorCode::NotFound, object, format!("it is not mapped to client {}", limit.sdc)));
+            return Err(CommandRejection::new(
+                ErrorCode::NotFound,
+                object,
+                format!("it is not mapped to client {}", limit.sdc),
+            ));
         };
         self.mappings.put(Mapping {
             iops_limit: limit.iops_limit.unwrap_or(mapping.iops_limit),
@@ -204,11 +214,11 @@ impl State {
         done(volume.get())
     }
 
-    pub(super) fn limit_mapping_deed(limit: &proto::LimitMapping) -> Deed {
+    pub(super) fn limit_mapping_event(limit: &proto::LimitMapping) -> AuditEvent {
         let limits = [limit.iops_limit.map(describe_iops), limit.bandwidth_limit.map(describe_bandwidth)];
         let limits = limits.into_iter().flatten().collect::<Vec<_>>().join(", ");
         let what = format!("limits of client {} set to {limits}", limit.sdc);
-        Deed::new("volume.limits", format!("volume {}", limit.volume), what)
+        AuditEvent::new("volume.limits", format!("volume {}", limit.volume), what)
     }
 
     /// Unmaps a volume and raises its epoch (S20). The service then waits for the SDSs, at most until
@@ -218,14 +228,18 @@ impl State {
         let sdc = self.named_sdc(&unmap.sdc)?.id;
         if self.mappings.remove((volume, sdc)).is_none() {
             let object = format!("volume {}", unmap.volume);
-            return Err(Refusal::new(ErrorCode::NotFound, object, format!("it is not mapped to client {}", unmap.sdc)));
+            return Err(CommandRejection::new(
+                ErrorCode::NotFound,
+                object,
+                format!("it is not mapped to client {}", unmap.sdc),
+            ));
         }
         Ok(Answer::Unmapped(self.revoke_tokens(context, volume)))
     }
 
-    pub(super) fn unmap_volume_deed(unmap: &proto::UnmapVolume) -> Deed {
+    pub(super) fn unmap_volume_event(unmap: &proto::UnmapVolume) -> AuditEvent {
         let what = format!("unmapped from client {}", unmap.sdc);
-        Deed::new("volume.unmap", format!("volume {}", unmap.volume), what)
+        AuditEvent::new("volume.unmap", format!("volume {}", unmap.volume), what)
     }
 
     /// Grants or withdraws an SDC's approval to receive tokens. Withdrawal revokes the tokens of all volumes mapped to
@@ -252,21 +266,21 @@ impl State {
         }))
     }
 
-    pub(super) fn approve_sdc_deed(approve: &proto::ApproveSdc) -> Deed {
+    pub(super) fn approve_sdc_event(approve: &proto::ApproveSdc) -> AuditEvent {
         let what = match approve.approved {
             true => "approved: it may use the volumes mapped to it",
             false => "approval withdrawn: its IO tokens are revoked, and it gets no new ones",
         };
-        Deed::new("sdc.approve", format!("sdc {}", approve.name), what)
+        AuditEvent::new("sdc.approve", format!("sdc {}", approve.name), what)
     }
 
     fn revoke_tokens(&mut self, context: Context, volume: VolumeId) -> proto::Unmapped {
         self.volumes.update(volume, |volume| volume.epoch = volume.epoch.next());
-        self.revoked_by_now(context, volume)
+        self.revocation_answer(context, volume)
     }
 
     /// Returns the answer that makes the service wait until the servers know the volume's current epoch.
-    fn revoked_by_now(&self, context: Context, volume: VolumeId) -> proto::Unmapped {
+    fn revocation_answer(&self, context: Context, volume: VolumeId) -> proto::Unmapped {
         let epoch = self.volumes.get(volume).map(|volume| volume.epoch).unwrap_or_default();
         proto::Unmapped {
             volume_id: volume.get(),
@@ -280,25 +294,25 @@ impl State {
     pub(super) fn delete_volume(&mut self, context: Context, name: &str) -> Effect {
         let volume = self.named_volume(name)?;
         let id = volume.id;
-        self.may_be_deleted(context, volume)?;
+        self.check_deletable(context, volume)?;
         self.volumes.remove(id);
         done(id.get())
     }
 
-    pub(super) fn may_be_deleted(&self, context: Context, volume: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_deletable(&self, context: Context, volume: &Volume) -> Result<(), CommandRejection> {
         let (id, name) = (volume.id, &volume.name);
-        self.not_being_cut(volume)?;
-        self.not_protected(context, volume)?;
+        self.check_no_open_barrier(volume)?;
+        self.check_not_protected(context, volume)?;
         if let Some(mapping) = self.mappings_of(id).next() {
             let sdc = self.sdcs.get(mapping.sdc).map_or_else(|| SdcId::to_string(&mapping.sdc), |sdc| sdc.name.clone());
             let what = format!("it is mapped to client {sdc}; unmap it first");
-            return Err(Refusal::new(ErrorCode::InUse, format!("volume {name}"), what));
+            return Err(CommandRejection::new(ErrorCode::InUse, format!("volume {name}"), what));
         }
         Ok(())
     }
 }
 
-pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Refusal> {
+pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, CommandRejection> {
     let block = u64::from(BLOCK_SIZE);
     if bytes == 0 {
         return Err(validate::invalid(object, format!("the size must not be 0; give a multiple of {block} bytes")));

@@ -12,7 +12,7 @@ use pflex_proto::{
     rebuild::RebuildPolicy,
 };
 
-use super::{DeviceFacts, sum};
+use super::{DeviceReports, sum};
 use crate::state::{
     State,
     model::{Device, Pool, Volume},
@@ -57,39 +57,47 @@ impl State {
     ///
     /// # Errors
     /// If it does not.
-    pub fn admit(&self, operation: Operation<'_>, facts: &DeviceFacts) -> Result<(), DoesNotFit> {
+    pub fn admit(&self, operation: Operation<'_>, facts: &DeviceReports) -> Result<(), DoesNotFit> {
         self.pools_affected(operation).into_iter().try_for_each(|pool| match operation {
             Operation::SetCopies { copies, .. } if copies > pool.copies => {
-                let capacity = self.capacity_on(&Pool { copies, ..pool.clone() }, |device| self.stays(device));
-                self.holds(pool, facts, capacity, &format!("with {copies} copies"), "add devices first")
+                let capacity =
+                    self.capacity_on(&Pool { copies, ..pool.clone() }, |device| self.is_eligible_target(device));
+                self.check_data_fits(pool, facts, capacity, &format!("with {copies} copies"), "add devices first")
             }
             Operation::SetSpare { percent, .. }
                 if percent > pool.rebuild.spare_percent && percent <= RebuildPolicy::MAX_SPARE_PERCENT =>
             {
                 let rebuild = RebuildPolicy { spare_percent: percent, ..pool.rebuild };
                 let capacity = self.capacity_of(&Pool { rebuild, ..pool.clone() });
-                self.holds(pool, facts, capacity, &format!("with {percent} % spare"), "add devices or free space first")
+                self.check_data_fits(
+                    pool,
+                    facts,
+                    capacity,
+                    &format!("with {percent} % spare"),
+                    "add devices or free space first",
+                )
             }
             Operation::SetCopies { .. } | Operation::SetSpare { .. } => Ok(()),
             Operation::Evacuate { sds, device } => {
                 let leaving: BTreeSet<DeviceId> = self.evacuated(sds, device).map(|device| device.id).collect();
-                let capacity = self.capacity_on(pool, |device| self.stays(device) && !leaving.contains(&device.id));
+                let capacity =
+                    self.capacity_on(pool, |device| self.is_eligible_target(device) && !leaving.contains(&device.id));
                 let without =
                     if sds.is_empty() { format!("without device {device}") } else { format!("without server {sds}") };
                 let remedy = "add a device first, or lower the spare space (`pflex rebuild policy --spare`)";
-                self.holds(pool, facts, capacity, &without, remedy)
+                self.check_data_fits(pool, facts, capacity, &without, remedy)
             }
-            Operation::Move { volume, pool: name, copied } => {
-                self.new_move(volume, name).map_or(Ok(()), |(volume, _)| self.takes(pool, volume, copied, facts))
-            }
+            Operation::Move { volume, pool: name, copied } => self
+                .new_move(volume, name)
+                .map_or(Ok(()), |(volume, _)| self.check_move_fits(pool, volume, copied, facts)),
         })
     }
 
     /// A capacity of 0 means too few fault domains, for which the command has its own refusal.
-    fn holds(
+    fn check_data_fits(
         &self,
         pool: &Pool,
-        facts: &DeviceFacts,
+        facts: &DeviceReports,
         capacity: ByteCount,
         condition: &str,
         remedy: &str,
@@ -105,12 +113,12 @@ impl State {
         )))
     }
 
-    fn takes(
+    fn check_move_fits(
         &self,
         pool: &Pool,
         volume: &Volume,
         copied: &BTreeMap<VtreeId, u64>,
-        facts: &DeviceFacts,
+        facts: &DeviceReports,
     ) -> Result<(), DoesNotFit> {
         let Some(left) = self.pool_space(pool, facts).left.map(|left| left.writable.get()) else { return Ok(()) };
         let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id);
@@ -152,11 +160,12 @@ impl State {
     fn evacuated(&self, sds: &str, device: DeviceId) -> impl Iterator<Item = &Device> {
         let server = self.sds_by_name(&self.resolve(EntityKind::Sds, sds)).map(|sds| sds.id);
         let device = Some(device).filter(|_| sds.is_empty());
-        self.all_devices().filter(move |row| (Some(row.sds) == server || Some(row.id) == device) && self.stays(row))
+        self.all_devices()
+            .filter(move |row| (Some(row.sds) == server || Some(row.id) == device) && self.is_eligible_target(row))
     }
 
     /// Whether a device can be given replicas, now or after its maintenance.
-    fn stays(&self, device: &Device) -> bool {
+    fn is_eligible_target(&self, device: &Device) -> bool {
         device.draining.is_none() && (device.alive || self.is_in_maintenance(device.sds))
     }
 }

@@ -1,6 +1,6 @@
 //! The one model of capacity. Lists, the status, metrics, events and admission all take their figures from here.
 //!
-//! Pure: the inputs are the replicated state and the [`DeviceFacts`] that devices report to the leader. Only the leader has
+//! Pure: the inputs are the replicated state and the [`DeviceReports`] that devices report to the leader. Only the leader has
 //! those, so applying a command never uses this module. All figures are bytes of one copy.
 //!
 //! Reading order: `pool` (CAPACITY, USED, LEFT), `first_full` (when the first device fills up), `volumes` (who takes the
@@ -21,27 +21,27 @@ use pflex_proto::{
 
 pub use self::{
     admission::{DoesNotFit, Operation},
-    pool::{PoolRoom, PoolSpace},
+    pool::{PoolHeadroom, PoolSpace},
     volumes::{Allocation, VolumeUsage},
 };
 
 /// What the devices have reported to the leader. Empty on other members.
 #[derive(Clone, Debug, Default)]
-pub struct DeviceFacts {
+pub struct DeviceReports {
     /// From recent heartbeats.
-    pub rooms: BTreeMap<DeviceId, Room>,
+    pub spaces: BTreeMap<DeviceId, DeviceSpace>,
     /// The last usage count of each device, also of lost ones. Counting takes about a minute for each TiB.
     pub counts: BTreeMap<DeviceId, Arc<DeviceCensus>>,
 }
 
 /// The space of one device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Room {
+pub struct DeviceSpace {
     /// What clients may still allocate.
     pub free: ByteCount,
     /// What clients may allocate when it is empty: all but the spare space.
-    pub of: ByteCount,
-    /// What is allocated. It exceeds `of` when the spare space is in use.
+    pub usable: ByteCount,
+    /// What is allocated. It exceeds `usable` when the spare space is in use.
     pub used: ByteCount,
 }
 

@@ -16,7 +16,7 @@ use pflex_proto::{
 };
 
 use super::{
-    DeviceFacts, Room, bytes_of,
+    DeviceReports, DeviceSpace, bytes_of,
     first_full::{self, Target},
     scaled, sum,
 };
@@ -24,7 +24,7 @@ use crate::{
     placement::FaultDomain,
     state::{
         State,
-        model::{Device, Filling, Pg, Pool},
+        model::{Device, FullnessWarning, Pg, Pool},
     },
 };
 
@@ -38,14 +38,14 @@ pub struct PoolSpace {
     /// Every device in service that has replicas has reported.
     pub is_measured: bool,
     /// None if no device has reported, or the pool is not placed yet.
-    pub left: Option<PoolRoom>,
+    pub left: Option<PoolHeadroom>,
     /// The fullness stage: by `left`, or else as last recorded. None while the pool has enough free space.
-    pub filling: Option<Filling>,
+    pub fullness: Option<FullnessWarning>,
 }
 
 /// What is left in a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PoolRoom {
+pub struct PoolHeadroom {
     /// The device that will be full first.
     pub device: DeviceId,
     /// How full the fullest device is now.
@@ -65,7 +65,7 @@ struct Load {
 #[derive(Debug)]
 struct Reporter<'a> {
     id: DeviceId,
-    room: Room,
+    space: DeviceSpace,
     load: &'a Load,
     /// It stores its in-sync replicas and nothing else, so its used space is a measure of them.
     is_settled: bool,
@@ -73,13 +73,13 @@ struct Reporter<'a> {
 
 impl State {
     /// All figures of a pool.
-    pub fn pool_space(&self, pool: &Pool, facts: &DeviceFacts) -> PoolSpace {
+    pub fn pool_space(&self, pool: &Pool, facts: &DeviceReports) -> PoolSpace {
         let loads = self.loads(pool);
         let in_service = || loads.iter().filter(|(id, _)| self.device(**id).is_some_and(|device| device.alive));
         let reporters: Vec<Reporter<'_>> = in_service()
             .filter_map(|(id, load)| {
                 let is_settled = load.is_settled(replica_count(pool, facts, *id));
-                Some(Reporter { id: *id, room: *facts.rooms.get(id)?, load, is_settled })
+                Some(Reporter { id: *id, space: *facts.spaces.get(id)?, load, is_settled })
             })
             .collect();
         let is_steady = reporters.len() == loads.len() && reporters.iter().all(|reporter| reporter.is_settled);
@@ -93,20 +93,20 @@ impl State {
         };
         let average = used / u64::from(pool.pg_count.max(1));
         let pg_bytes = |index: u32| counted.as_ref().and_then(|pgs| pgs.get(&index).copied()).unwrap_or(average);
-        let left = room_left(pool, &reporters, pg_bytes);
+        let left = headroom(pool, &reporters, pg_bytes);
         PoolSpace {
             capacity: self.capacity_of(pool),
             used: ByteCount(used),
             is_measured: reporters.len() == in_service().count(),
             left,
-            filling: left.map_or(pool.filling, |left| self.filling(pool, left)),
+            fullness: left.map_or(pool.fullness, |left| self.fullness_warning(pool, left)),
         }
     }
 
     /// A lost or draining device counts until its replicas are assigned elsewhere, as it does for LEFT. So a restart of a server
     /// changes neither figure.
     pub(super) fn capacity_of(&self, pool: &Pool) -> ByteCount {
-        let assigned: BTreeSet<DeviceId> = self.pgs_of(pool.id).flat_map(Pg::places).collect();
+        let assigned: BTreeSet<DeviceId> = self.pgs_of(pool.id).flat_map(Pg::final_replicas).collect();
         self.capacity_on(pool, |device| device.alive && device.draining.is_none() || assigned.contains(&device.id))
     }
 
@@ -114,7 +114,7 @@ impl State {
     pub(super) fn capacity_on(&self, pool: &Pool, counts: impl Fn(&Device) -> bool) -> ByteCount {
         let mut domains: BTreeMap<FaultDomain, u64> = BTreeMap::new();
         for device in self.all_devices().filter(|device| device.pool == Some(pool.id) && counts(device)) {
-            let bytes = domains.entry(self.domain_of(device)).or_default();
+            let bytes = domains.entry(self.fault_domain_of(device)).or_default();
             *bytes = bytes.saturating_add(without_spare(device.capacity, pool.rebuild.spare_percent));
         }
         let mut sizes: Vec<u64> = domains.into_values().collect();
@@ -147,7 +147,7 @@ impl State {
     ///
     /// The primary's count is preferred, because volumes are counted there. Replicas may differ: a backfill packs blocks that an
     /// older replica keeps in a whole chunk.
-    fn counted_pg_bytes(&self, pool: &Pool, facts: &DeviceFacts) -> Option<BTreeMap<u32, u64>> {
+    fn counted_pg_bytes(&self, pool: &Pool, facts: &DeviceReports) -> Option<BTreeMap<u32, u64>> {
         let size = |pg: &Pg| {
             let index = pg.id.index.get();
             let counts = pg.config.in_sync.iter().filter_map(|member| {
@@ -176,11 +176,11 @@ impl Load {
 impl Reporter<'_> {
     /// Less than a chunk is of no use to a write that needs a new one.
     fn free_now(&self) -> u64 {
-        Some(self.room.free.get()).filter(|free| *free >= CHUNK_SIZE.into()).unwrap_or(0)
+        Some(self.space.free.get()).filter(|free| *free >= CHUNK_SIZE.into()).unwrap_or(0)
     }
 
     fn percent_full(&self) -> u32 {
-        let of = self.room.of.get();
+        let of = self.space.usable.get();
         scaled(of.saturating_sub(self.free_now()), 100, of).map_or(100, |percent| percent as u32)
     }
 
@@ -189,24 +189,25 @@ impl Reporter<'_> {
         let mut free_bytes = self.free_now();
         if !self.is_settled && free_bytes > 0 {
             let needed = sum(self.load.assigned.iter().map(|index| pg_bytes(*index)));
-            free_bytes = free_bytes.saturating_add(self.room.used.get()).min(self.room.of.get()).saturating_sub(needed);
+            free_bytes =
+                free_bytes.saturating_add(self.space.used.get()).min(self.space.usable.get()).saturating_sub(needed);
         }
         Target { free_bytes, pgs: self.load.assigned.len() as u64 }
     }
 }
 
 /// The count of a device, if it has the sizes of replicas and no PG split has outdated them.
-fn replica_count<'a>(pool: &Pool, facts: &'a DeviceFacts, device: DeviceId) -> Option<&'a DeviceCensus> {
+fn replica_count<'a>(pool: &Pool, facts: &'a DeviceReports, device: DeviceId) -> Option<&'a DeviceCensus> {
     facts.counts.get(&device).map(AsRef::as_ref).filter(|count: &&DeviceCensus| count.pool_pg_count == pool.pg_count)
 }
 
 /// Brings a count, which may be minutes old, up to date with the heartbeats. Only for devices that are all settled.
-fn with_changes_since_count(counted: u64, pool: &Pool, reporters: &[Reporter<'_>], facts: &DeviceFacts) -> u64 {
+fn with_changes_since_count(counted: u64, pool: &Pool, reporters: &[Reporter<'_>], facts: &DeviceReports) -> u64 {
     let (mut then, mut now, mut replicas) = (0_u64, 0_u64, 0);
     for reporter in reporters {
         let Some(count) = replica_count(pool, facts, reporter.id) else { continue };
         then = then.saturating_add(bytes_of(sum(count.replica_blocks.values().copied())));
-        now = now.saturating_add(reporter.room.used.get());
+        now = now.saturating_add(reporter.space.used.get());
         replicas += reporter.load.in_sync.len() as u64;
     }
     let change = scaled(now.abs_diff(then), pool.pg_count.into(), replicas).unwrap_or(0);
@@ -216,16 +217,16 @@ fn with_changes_since_count(counted: u64, pool: &Pool, reporters: &[Reporter<'_>
 /// The size of the pool's data if these devices are typical of it; exact if they have all replicas.
 fn extrapolated<'a>(pool: &Pool, reporters: impl Iterator<Item = &'a Reporter<'a>> + Clone) -> Option<u64> {
     let replicas = sum(reporters.clone().map(|reporter| reporter.load.in_sync.len() as u64));
-    scaled(sum(reporters.map(|reporter| reporter.room.used.get())), pool.pg_count.into(), replicas)
+    scaled(sum(reporters.map(|reporter| reporter.space.used.get())), pool.pg_count.into(), replicas)
 }
 
-fn room_left(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u64) -> Option<PoolRoom> {
+fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u64) -> Option<PoolHeadroom> {
     let targets: Vec<Target> = reporters.iter().map(|reporter| reporter.target(&pg_bytes)).collect();
     let (first, _) = reporters
         .iter()
         .zip(&targets)
         .min_by_key(|(reporter, target)| (target.even_limit(pool.pg_count), Reverse(reporter.percent_full())))?;
-    Some(PoolRoom {
+    Some(PoolHeadroom {
         device: first.id,
         percent: reporters.iter().map(Reporter::percent_full).max()?,
         writable: ByteCount(first_full::writable(&targets, pool.pg_count)),

@@ -10,7 +10,7 @@ use pflex_proto::{
     pb::{DeviceCensus, VolumeCensus},
 };
 
-use super::{DeviceFacts, bytes_of, scaled, sum};
+use super::{DeviceReports, bytes_of, scaled, sum};
 use crate::state::{State, model::Volume};
 
 /// The data of a volume and of its tree, in bytes of one copy.
@@ -39,7 +39,7 @@ pub struct Allocation {
 
 impl State {
     /// The data of a volume and of its tree.
-    pub fn volume_usage(&self, volume: &Volume, facts: &DeviceFacts) -> VolumeUsage {
+    pub fn volume_usage(&self, volume: &Volume, facts: &DeviceReports) -> VolumeUsage {
         let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
         let written = |count: &DeviceCensus| count.volumes.get(&volume.id.get()).copied().unwrap_or(0);
         let trees = || counts.iter().map(|count| (count.trees.get(&volume.vtree.get()), written(count)));
@@ -58,7 +58,7 @@ impl State {
     pub fn allocations<'a>(
         &self,
         volumes: impl Iterator<Item = &'a Volume>,
-        facts: &DeviceFacts,
+        facts: &DeviceReports,
     ) -> HashMap<VolumeId, Allocation> {
         let mut counts = self.counts_by_pool(facts);
         counts.retain(|pool, counts| {
@@ -85,7 +85,7 @@ impl State {
 
     /// What a volume and its snapshots need in a tree of their own. Servers of release 0.3.0 count only written blocks, which
     /// gives a lower bound.
-    pub(super) fn bytes_to_move(&self, volume: &Volume, facts: &DeviceFacts) -> u64 {
+    pub(super) fn bytes_to_move(&self, volume: &Volume, facts: &DeviceReports) -> u64 {
         let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
         let family = self.family_of(volume);
         let is_alone = family.len() == self.volumes_of_tree(volume.vtree).count();
@@ -106,12 +106,13 @@ impl State {
 
     /// The volume whose figure includes this one: for a snapshot its volume, unless that is deleted.
     fn owner_of<'a>(&'a self, volume: &'a Volume) -> &'a Volume {
-        let origin = |snapshot: &&Volume| self.volume(snapshot.of?).filter(|origin| origin.vtree == snapshot.vtree);
+        let origin =
+            |snapshot: &&Volume| self.volume(snapshot.snapshot_of?).filter(|origin| origin.vtree == snapshot.vtree);
         std::iter::successors(Some(volume), origin).last().unwrap_or(volume)
     }
 
     /// The counts of the devices in service.
-    fn counts_by_pool<'a>(&self, facts: &'a DeviceFacts) -> BTreeMap<PoolId, Vec<&'a DeviceCensus>> {
+    fn counts_by_pool<'a>(&self, facts: &'a DeviceReports) -> BTreeMap<PoolId, Vec<&'a DeviceCensus>> {
         let mut pools: BTreeMap<PoolId, Vec<&DeviceCensus>> = BTreeMap::new();
         for (id, count) in &facts.counts {
             let device =

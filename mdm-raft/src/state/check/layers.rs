@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{ByteOffset, LayerId, VolumeId, VtreeId},
-    tree::{Counts, RUN, Tree},
+    tree::{LayerResolution, RUN_LENGTH, Tree},
 };
 
 use crate::state::{
     State,
-    limits::{MAX_CUTS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
-    model::{Purpose, Registration, Volume, VolumeTree},
+    limits::{MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
+    model::{BarrierPurpose, Registration, Volume, VolumeTree},
     rows::cluster::ConfigRow,
 };
 
@@ -21,7 +21,7 @@ impl State {
         let mut snapshots: BTreeMap<VolumeId, usize> = BTreeMap::new();
         for volume in self.volumes.values() {
             *heads.entry((volume.vtree, volume.head)).or_default() += 1;
-            if let Some(of) = volume.of {
+            if let Some(of) = volume.snapshot_of {
                 *snapshots.entry(of).or_default() += 1;
             }
             self.check_head(volume)?;
@@ -33,7 +33,7 @@ impl State {
         let most = snapshots.values().max().copied().unwrap_or_default();
         hold!(most <= MAX_SNAPSHOTS_PER_VOLUME, "a volume has {most} snapshots");
         self.trees.values().try_for_each(|tree| self.check_tree(tree))?;
-        self.check_cuts()
+        self.check_barriers()
     }
 
     fn check_head(&self, volume: &Volume) -> Result<(), String> {
@@ -41,12 +41,16 @@ impl State {
         let follows = volume.policy.is_none_or(|policy| self.policies.contains(policy));
         hold!(follows, "volume {name} is on a deleted schedule");
         let Some(tree) = self.trees.get(volume.vtree) else {
-            let plain = head == volume.layer && !volume.frozen && volume.of.is_none() && volume.cut.is_none();
+            let plain =
+                head == volume.layer && !volume.frozen && volume.snapshot_of.is_none() && volume.barrier.is_none();
             hold!(plain, "volume {name} has layers and no tree");
             return Ok(());
         };
         hold!(tree.pool == volume.pool, "volume {name} is in another pool than its tree");
-        hold!(tree.layers.counts(head) == Counts::As(head), "volume {name} has layer {head}, which is not alive");
+        hold!(
+            tree.layers.resolve(head) == LayerResolution::Live(head),
+            "volume {name} has layer {head}, which is not alive"
+        );
         let seen = tree.layers.live.iter().any(|node| node.below == Some(head));
         hold!(volume.frozen || !seen, "volume {name} writes layer {head}, which has child layers");
         Ok(())
@@ -58,29 +62,32 @@ impl State {
         let volumes = self.volumes_of_tree(id).count();
         hold!(volumes > 0, "tree {id} has no volume");
         hold!(volumes <= MAX_TREE_VOLUMES, "tree {id} has {volumes} volumes");
-        hold!(self.settled(tree) == tree.layers, "tree {id} has unreferenced layers");
+        hold!(self.without_unreferenced_layers(tree) == tree.layers, "tree {id} has unreferenced layers");
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
-            let lives = |layer: &LayerId| tree.layers.counts(*layer) == Counts::As(*layer);
+            let incarnations = |layer: &LayerId| tree.layers.resolve(*layer) == LayerResolution::Live(*layer);
             hold!(moving.volumes.iter().all(is_here), "tree {id} moves a volume that it does not have");
-            hold!(moving.closed.union(&moving.copying).all(lives), "tree {id} released a layer that is being copied");
+            hold!(
+                moving.closed.union(&moving.copying).all(incarnations),
+                "tree {id} released a layer that is being copied"
+            );
             hold!(self.pools.contains(moving.to_pool), "tree {id} moves volumes to a pool that is gone");
         }
         let servers = self.devices.values().filter(|device| device.pool == Some(tree.pool)).map(|device| device.sds);
-        let lags = |registration: &Registration| registration.ignores_layers();
+        let lags = |registration: &Registration| registration.lacks_layer_support();
         let lag = servers.filter_map(|sds| self.sds.get(sds)).find(|sds| sds.registration.as_ref().is_some_and(lags));
         hold!(lag.is_none(), "sds {} would write over tree {id}", lag.map_or("", |sds| sds.name.as_str()));
         Ok(())
     }
 
-    fn check_cuts(&self) -> Result<(), String> {
-        hold!(self.cuts.len() <= MAX_CUTS, "{} barriers are open", self.cuts.len());
+    fn check_barriers(&self) -> Result<(), String> {
+        hold!(self.barriers.len() <= MAX_BARRIERS, "{} barriers are open", self.barriers.len());
         let mut names = BTreeSet::new();
-        for cut in self.cuts.values() {
-            let id = cut.id;
-            hold!(id <= self.counters().cut, "barrier {id} has an id that was never allocated");
-            for one in &cut.volumes {
-                let Some(volume) = self.volumes.get(one.volume).filter(|volume| volume.cut == Some(id)) else {
+        for barrier in self.barriers.values() {
+            let id = barrier.id;
+            hold!(id <= self.counters().barrier, "barrier {id} has an id that was never allocated");
+            for one in &barrier.volumes {
+                let Some(volume) = self.volumes.get(one.volume).filter(|volume| volume.barrier == Some(id)) else {
                     return Err(format!("volume {} is not marked as part of barrier {id}", one.volume));
                 };
                 let tree = self.trees.get(volume.vtree).map(|tree| &tree.layers);
@@ -95,7 +102,7 @@ impl State {
                 );
             }
         }
-        let lost = |volume: &&Volume| volume.cut.is_some_and(|cut| !self.cuts.contains(cut));
+        let lost = |volume: &&Volume| volume.barrier.is_some_and(|barrier| !self.barriers.contains(barrier));
         let lost = self.volumes.values().find(lost);
         hold!(
             lost.is_none(),
@@ -119,17 +126,20 @@ impl State {
             let known: Vec<LayerId> = before.live.iter().map(|node| node.layer).chain(gone).collect();
             // Trees that a recovery adopts from devices (L13) include the rollbacks and migrations since the backup.
             let is_reported =
-                self.known_trees.contains(id) || self.known_trees.changes().any(|(known, ..)| known == id);
+                self.reported_trees.contains(id) || self.reported_trees.changes().any(|(known, ..)| known == id);
             // A late report lacks the head layers that were raised in a dormant pool, which were never written.
-            let is_replaced = |layer: &&LayerId| is_reported && layer.get() / RUN >= before.since;
+            let is_replaced = |layer: &&LayerId| is_reported && layer.get() / RUN_LENGTH >= before.since;
             let was_recovering =
                 self.config.changes().any(|(_, row, _)| matches!(row, Some(ConfigRow::Cluster(it)) if it.recovering));
             for layer in known.iter().filter(|layer| !is_replaced(layer)) {
-                let (was, is) = (before.counts(*layer), now.layers.counts(*layer));
-                hold!(is != Counts::Newer, "tree {id} has forgotten layer {layer}");
+                let (was, is) = (before.resolve(*layer), now.layers.resolve(*layer));
+                hold!(is != LayerResolution::Newer, "tree {id} has forgotten layer {layer}");
                 // A late report also brings back layers that were deleted in the meantime.
                 let is_late = is_reported && !was_recovering;
-                hold!(was != Counts::OfNobody || is == was || is_late, "tree {id} revived the released layer {layer}");
+                hold!(
+                    was != LayerResolution::Unreferenced || is == was || is_late,
+                    "tree {id} revived the released layer {layer}"
+                );
             }
             for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
                 let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
@@ -155,28 +165,30 @@ impl State {
 
     /// Returns the snapshot that the current command rolled `volume` back to, if any.
     fn restored_from(&self, volume: VolumeId) -> Option<&Volume> {
-        let mut ended = self.cuts.changes().filter(|(.., now)| now.is_none()).filter_map(|(_, before, _)| before);
-        let cut = ended.find(|cut| cut.closes(volume).is_some())?;
-        let Purpose::Restore { snapshot } = cut.purpose else { return None };
-        self.volumes.get(snapshot).filter(|_| self.volumes.values().any(|safety| safety.taken == Some(cut.id)))
+        let mut ended = self.barriers.changes().filter(|(.., now)| now.is_none()).filter_map(|(_, before, _)| before);
+        let barrier = ended.find(|barrier| barrier.closed_layer(volume).is_some())?;
+        let BarrierPurpose::Restore { snapshot } = barrier.purpose else { return None };
+        self.volumes
+            .get(snapshot)
+            .filter(|_| self.volumes.values().any(|safety| safety.created_by_barrier == Some(barrier.id)))
     }
 
     /// Checks L4: a change of primary voids a barrier attempt, and a void attempt creates no volume.
     fn check_attempts(&self) -> Result<(), String> {
-        for (id, before, now) in self.pgs.changes().filter(|_| !self.cuts.is_empty()) {
+        for (id, before, now) in self.pgs.changes().filter(|_| !self.barriers.is_empty()) {
             let leads = |pg: &crate::state::model::Pg| {
                 let member = |device| pg.config.in_sync.iter().find(|member| member.device == device).copied();
                 (pg.config.primary, pg.config.primary.and_then(member))
             };
             let stays = before.zip(now).is_some_and(|(before, now)| leads(before) == leads(now));
             hold!(
-                stays || !self.is_cutting(id.pool),
+                stays || !self.has_running_barrier(id.pool),
                 "a barrier attempt continues although pg {id} changed its primary"
             );
         }
-        for (id, before, _) in self.cuts.changes().filter(|(.., now)| now.is_none()) {
-            let void = before.and_then(|cut| cut.void.as_ref());
-            let made = self.volumes.values().any(|volume| volume.taken == Some(id));
+        for (id, before, _) in self.barriers.changes().filter(|(.., now)| now.is_none()) {
+            let void = before.and_then(|barrier| barrier.void.as_ref());
+            let made = self.volumes.values().any(|volume| volume.created_by_barrier == Some(id));
             hold!(void.is_none() || !made, "barrier {id} was void and created a volume");
         }
         Ok(())

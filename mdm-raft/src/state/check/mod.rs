@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ClientId, DeviceId, Member, PgId, PgIndex};
 
-use super::{State, names::Names, sums::Sums};
+use super::{State, names::NameIndex, sums::PoolTotals};
 use crate::{
     placement::FaultDomain,
     state::{
         limits::{
-            MAX_AUTHORITIES, MAX_BAD_SOURCES, MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS,
-            MAX_METRIC_SAMPLES, MAX_OUTCOMES_PER_SESSION, MAX_PGS_PER_POOL, MAX_REGISTRATIONS_KEPT,
+            MAX_BAD_SOURCES, MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS, MAX_METRIC_SAMPLES,
+            MAX_OUTCOMES_PER_SESSION, MAX_PGS_PER_POOL, MAX_REGISTRATIONS_KEPT, MAX_TRUSTED_CAS,
         },
-        model::{Component, Kind, MAX_LOSSES_KEPT, Pg, WritePolicy},
+        model::{Component, Kind, MAX_FAILURES_KEPT, Pg, WritePolicy},
     },
 };
 
@@ -45,12 +45,12 @@ impl State {
         self.check_sessions()?;
         self.check_secrets()?;
         self.check_tokens()?;
-        self.check_people()?;
+        self.check_credentials()?;
         self.check_properties()?;
-        let sums = Sums::of(self);
-        hold!(self.sums.missing == sums.missing, "the missing replica counts differ from the PGs");
+        let sums = PoolTotals::compute(self);
+        hold!(self.totals.missing == sums.missing, "the missing replica counts differ from the PGs");
         self.check_jobs()?;
-        hold!(self.sums == sums, "the bytes of pools differ from the tables");
+        hold!(self.totals == sums, "the bytes of pools differ from the tables");
         Ok(())
     }
 
@@ -74,7 +74,7 @@ impl State {
     }
 
     /// Checks that no credential outlives its user, and that the authentication tables are bounded.
-    fn check_people(&self) -> Result<(), String> {
+    fn check_credentials(&self) -> Result<(), String> {
         let names: BTreeSet<&str> = self.users.values().map(|user| user.name.as_str()).collect();
         hold!(names.len() == self.users.len(), "{} users share {} names", self.users.len(), names.len());
         let orphan = self.passwords.keys().find(|user| !self.users.contains(*user));
@@ -83,14 +83,14 @@ impl State {
         hold!(orphan.is_none(), "a credential remains for a deleted user: {orphan:?}");
         hold!(self.credentials.len() <= MAX_CREDENTIALS, "{} credentials", self.credentials.len());
         hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "{} join tokens", self.join_tokens.len());
-        hold!(self.authorities.len() <= MAX_AUTHORITIES, "{} authorities", self.authorities.len());
+        hold!(self.authorities.len() <= MAX_TRUSTED_CAS, "{} authorities", self.authorities.len());
         let newest = self.authorities.values().next_back().map(|authority| authority.generation);
         hold!(self.authority_keys.keys().all(|key| Some(key) == newest), "a CA that does not sign has a key");
         Ok(())
     }
 
     fn check_names(&self) -> Result<(), String> {
-        hold!(self.names == Names::of(self), "the name index differs from the tables");
+        hold!(self.names == NameIndex::build(self), "the name index differs from the tables");
         for (table, rows, names) in [
             ("domains", self.domains.len(), self.names.domains.len()),
             ("pools", self.pools.len(), self.names.pools.len()),
@@ -138,9 +138,13 @@ impl State {
                 return Err(format!("device {} is on no SDS", device.id));
             };
             hold!(!device.alive || sds.alive, "device {} is alive on a lost SDS", device.id);
-            hold!(!device.alive || device.lost_at.is_none(), "device {} is alive and lost", device.id);
+            hold!(!device.alive || device.down_since.is_none(), "device {} is alive and lost", device.id);
             let lent = sds.protected.is_some() && device.draining.is_some();
-            hold!(!device.lent || lent, "device {} drains temporarily without a protected maintenance", device.id);
+            hold!(
+                !device.drain_is_temporary || lent,
+                "device {} drains temporarily without a protected maintenance",
+                device.id
+            );
             if let Some(pool) = device.pool {
                 let pool = self.pools.get(pool);
                 hold!(pool.is_some_and(|p| p.domain == sds.domain), "device {} is in an invalid pool", device.id);
@@ -156,8 +160,8 @@ impl State {
             let Some(pool) = self.pools.get(id.pool) else { return Err(format!("pg {id} is in no pool")) };
             *placed.entry(id.pool).or_default() += 1;
             hold!(id.index.get() < pool.pg_count, "pg {id} is beyond its pool");
-            hold!(pg.copies() == pool.copies as usize, "pg {id} has {} replicas", pg.replicas.len());
-            hold!(pg.config.in_sync.len() <= pg.copies(), "pg {id} has too many in-sync replicas");
+            hold!(pg.replica_count() == pool.copies as usize, "pg {id} has {} replicas", pg.replicas.len());
+            hold!(pg.config.in_sync.len() <= pg.replica_count(), "pg {id} has too many in-sync replicas");
             self.check_move(pg)?;
 
             // I5: no two replicas share an SDS or fault set, except for the source of a move.
@@ -208,7 +212,8 @@ impl State {
             if pool.frozen.contains_key(&id.index) {
                 hold!(config.primary.is_none(), "pg {id} is frozen and has a primary");
             }
-            let serves = |pg: &Pg, member: &Member| self.is_alive(member) && !pg.forgot.contains(&member.device);
+            let serves =
+                |pg: &Pg, member: &Member| self.is_alive(member) && !pg.lost_unflushed.contains(&member.device);
             match config.primary {
                 // I3 and S2: the primary is an in-sync replica in its current incarnation.
                 Some(primary) => hold!(
@@ -216,17 +221,18 @@ impl State {
                     "pg {id}: primary {primary} is not a live in-sync replica"
                 ),
                 None => hold!(
-                    self.is_recovering() || !pg.complete().iter().any(|member| serves(pg, member)),
+                    self.is_recovering() || !pg.complete_replicas().iter().any(|member| serves(pg, member)),
                     "pg {id} is unavailable although an in-sync replica is alive"
                 ),
             }
             // S14: only complete replicas are marked as having lost unflushed writes, and no marked replica serves.
             hold!(
-                pg.forgot.iter().all(|device| pg.is_complete_on(*device)),
+                pg.lost_unflushed.iter().all(|device| pg.is_complete_on(*device)),
                 "pg {id}: an incomplete replica is marked as having lost unflushed writes"
             );
             hold!(
-                config.primary.is_none() || !config.in_sync.iter().any(|member| pg.forgot.contains(&member.device)),
+                config.primary.is_none()
+                    || !config.in_sync.iter().any(|member| pg.lost_unflushed.contains(&member.device)),
                 "pg {id} is served and waits for unflushed writes"
             );
         }
@@ -239,16 +245,16 @@ impl State {
 
     /// Checks that a replica move has a valid target that can be resynced.
     fn check_move(&self, pg: &Pg) -> Result<(), String> {
-        let (Some(leaving), Some(newcomer)) = (pg.leaving, pg.newcomer()) else { return Ok(()) };
+        let (Some(leaving), Some(move_target)) = (pg.leaving, pg.move_target()) else { return Ok(()) };
         let id = pg.id;
-        hold!(leaving != newcomer, "pg {id} moves a replica to its own device");
+        hold!(leaving != move_target, "pg {id} moves a replica to its own device");
         hold!(pg.replicas.contains(&leaving), "pg {id} moves a replica from device {leaving}, which has none");
-        let others = pg.replicas.iter().filter(|device| **device == newcomer).count();
+        let others = pg.replicas.iter().filter(|device| **device == move_target).count();
         hold!(others == 1, "pg {id} moves a replica to a device that has one");
-        let there = pg.is_complete_on(newcomer) || self.devices.get(newcomer).is_some_and(|d| d.alive);
-        hold!(there || self.is_recovering(), "pg {id} moves a replica to device {newcomer}, which is down");
+        let there = pg.is_complete_on(move_target) || self.devices.get(move_target).is_some_and(|d| d.alive);
+        hold!(there || self.is_recovering(), "pg {id} moves a replica to device {move_target}, which is down");
         hold!(
-            self.is_recovering() || pg.config.primary.is_some() || pg.is_complete_on(newcomer),
+            self.is_recovering() || pg.config.primary.is_some() || pg.is_complete_on(move_target),
             "pg {id} moves a replica and has no primary"
         );
         Ok(())
@@ -259,12 +265,12 @@ impl State {
         if self.is_recovering() {
             for pg in self.pgs.values() {
                 hold!(pg.config.primary.is_none(), "pg {} has a primary during a recovery", pg.id);
-                let base = self.group_reports.get(pg.id).is_some_and(|row| row.base.is_some());
+                let base = self.pg_reports.get(pg.id).is_some_and(|row| row.base.is_some());
                 hold!(base, "pg {} has no baseline configuration from the backup", pg.id);
             }
         }
         hold!(
-            self.is_recovering() || self.known_trees.values().all(|known| self.is_dormant(known.tree.pool)),
+            self.is_recovering() || self.reported_trees.values().all(|known| self.is_dormant(known.tree.pool)),
             "reported trees remain after the recovery has ended"
         );
         for device in self.devices.values().filter(|device| device.awaited) {
@@ -299,9 +305,9 @@ impl State {
             Kind::Mdm | Kind::Mgmt => self.nodes.contains(component),
         };
         for health in self.health.values() {
-            let (component, losses) = (health.component, health.losses.times());
+            let (component, losses) = (health.component, health.failures.times());
             hold!(known(component), "health of {} {} is kept, which is gone", component.kind, component.id);
-            hold!(losses.len() <= MAX_LOSSES_KEPT, "{} {} has {} losses", component.kind, component.id, losses.len());
+            hold!(losses.len() <= MAX_FAILURES_KEPT, "{} {} has {} losses", component.kind, component.id, losses.len());
             hold!(losses.is_sorted(), "losses of {} {} are out of order", component.kind, component.id);
         }
         for metadata in self.metadata.values() {
@@ -332,7 +338,12 @@ impl State {
         }
         for session in self.sessions.values() {
             let (sum, heaviest) = kept.get(&session.client).copied().unwrap_or_default();
-            hold!(session.kept == sum, "client {} counts {} outcomes of {sum}", session.client, session.kept);
+            hold!(
+                session.stored_weight == sum,
+                "client {} counts {} outcomes of {sum}",
+                session.client,
+                session.stored_weight
+            );
             // The last outcome may take the total over the limit, which is checked before a command runs.
             hold!(sum - heaviest < MAX_OUTCOMES_PER_SESSION, "client {} has {sum} outcomes kept", session.client);
         }
@@ -351,7 +362,7 @@ impl State {
         // One extra row aggregates the sources that did not fit.
         let sources = self.bad_tokens.len();
         hold!(sources <= MAX_BAD_SOURCES + 1, "{sources} sources of refused tokens are kept");
-        let untold = self.bad_tokens.values().find(|row| row.told_at.is_none());
+        let untold = self.bad_tokens.values().find(|row| row.reported_at.is_none());
         hold!(untold.is_none(), "the rejected tokens of {:?} were never reported", untold.map(|row| row.source));
         Ok(())
     }
@@ -365,14 +376,14 @@ impl State {
         // The end of a recovery chooses new in-sync sets (S19), and a pool without volumes has no data to lose.
         let chosen = self.config.changes().any(|(key, ..)| key == super::rows::cluster::ConfigKey::Cluster);
         // The return of servers that were declared lost also chooses new sets, for PGs that have had no primary since.
-        let had_base = self.group_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));
+        let had_base = self.pg_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));
         let is_released = self
             .devices
             .changes()
             .any(|(_, was, is)| was.zip(is).is_some_and(|(a, b)| a.awaited && !b.awaited && !b.alive));
         let had_base: BTreeSet<PgId> = had_base.map(|(id, ..)| id).collect();
         let is_reopened = |id: PgId| {
-            is_released && (had_base.contains(&id) || self.group_reports.get(id).is_some_and(|it| it.base.is_some()))
+            is_released && (had_base.contains(&id) || self.pg_reports.get(id).is_some_and(|it| it.base.is_some()))
         };
         let holds_data =
             |id: PgId| !chosen && !is_reopened(id) && self.pools.get(id.pool).is_some_and(|pool| pool.used);
@@ -381,7 +392,8 @@ impl State {
                 let given_up = before.config.in_sync.iter().filter(|member| !now.replicas.contains(&member.device));
                 let come = now.config.in_sync.iter().filter(|member| before.config.member(member.device).is_none());
                 // When the replica count is lowered, a full in-sync set of the new size remains.
-                let surplus = now.copies() < before.copies() && now.config.in_sync.len() == now.copies();
+                let surplus =
+                    now.replica_count() < before.replica_count() && now.config.in_sync.len() == now.replica_count();
                 hold!(
                     !holds_data(id) || surplus || given_up.count() <= come.count(),
                     "pg {id} reassigned an in-sync replica"
@@ -397,8 +409,11 @@ impl State {
                 );
                 let (old, new) = (&before.config, &now.config);
                 // S11: without a new epoch, a configuration can only be activated or have its holders restart.
-                let same =
-                    Pg { holders: before.holders.clone(), forgot: before.forgot.clone(), ..now.clone() } == *before;
+                let same = Pg {
+                    holders: before.holders.clone(),
+                    lost_unflushed: before.lost_unflushed.clone(),
+                    ..now.clone()
+                } == *before;
                 let devices = |pg: &Pg| pg.holders.iter().map(|member| member.device).collect::<Vec<_>>();
                 if same && (now.is_activated() || devices(now) == devices(before)) {
                     continue;
@@ -412,7 +427,8 @@ impl State {
                 hold!(new.epoch > old.epoch, "pg {id} changed from epoch {} to {}", old.epoch, new.epoch);
                 hold!(new.volatility >= old.volatility, "pg {id} went back in volatility");
                 // S14: either an in-sync replica kept its unflushed writes, or the volatility id changes.
-                let kept = |member: &Member| old.in_sync.contains(member) && !before.forgot.contains(&member.device);
+                let kept =
+                    |member: &Member| old.in_sync.contains(member) && !before.lost_unflushed.contains(&member.device);
                 let policy = self.pools.get(id.pool).map(|pool| pool.write_policy);
                 hold!(
                     policy != Some(WritePolicy::Writeback)
@@ -425,20 +441,20 @@ impl State {
                 );
             }
         }
-        self.check_doubled()?;
+        self.check_pg_split()?;
         for (id, before, now) in self.devices.changes() {
             if let (Some(before), Some(now)) = (before, now) {
                 hold!(now.incarnation >= before.incarnation, "device {id} went back to an older incarnation");
                 let lost = before.alive && !now.alive;
-                hold!(!lost || now.lost_at.is_some(), "device {id} went down without a timestamp");
-                // `lost_at` restarts when the SDS leaves maintenance.
+                hold!(!lost || now.down_since.is_some(), "device {id} went down without a timestamp");
+                // `down_since` restarts when the SDS leaves maintenance.
                 let (sds, missed) = (now.sds, Some(self.log_time()));
                 let left = |sds: &super::model::Sds| sds.maintenance.is_some() && !self.is_in_maintenance(sds.id);
                 let left = self.sds.changes().any(|(id, was, _)| id == sds && was.is_some_and(left));
-                if left && now.lost_at == missed {
+                if left && now.down_since == missed {
                     continue;
                 }
-                let aged = !before.alive && !now.alive && before.lost_at != now.lost_at;
+                let aged = !before.alive && !now.alive && before.down_since != now.down_since;
                 hold!(!aged, "device {id} changed the time at which it went down");
             }
         }
@@ -450,7 +466,7 @@ impl State {
             let here = || self.pgs.values().filter(|pg| pg.config.in_sync.iter().any(|member| member.sds == id));
             for pg in here() {
                 hold!(
-                    !self.stays_without(pg, id).is_empty(),
+                    !self.replicas_serving_without(pg, id).is_empty(),
                     "sds {id} entered maintenance with the only replica of pg {}",
                     pg.id
                 );
@@ -463,7 +479,7 @@ impl State {
         for (_, before, now) in self.jobs.changes() {
             if let (Some(before), Some(now)) = (before, now) {
                 hold!(!before.is_finished(), "rebuild {} changed after it was done", now.id);
-                hold!(now.groups_done >= before.groups_done, "the progress of rebuild {} decreased", now.id);
+                hold!(now.pgs_done >= before.pgs_done, "the progress of rebuild {} decreased", now.id);
             }
         }
         for (id, before, now) in self.volumes.changes() {
@@ -476,7 +492,7 @@ impl State {
     }
 
     /// Checks S25: all PGs of a pool split at once, in a new epoch, and each child has the configuration of its parent.
-    fn check_doubled(&self) -> Result<(), String> {
+    fn check_pg_split(&self) -> Result<(), String> {
         for (id, before, now) in self.pools.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
             let (name, was, is) = (&now.name, before.pg_count, now.pg_count);
@@ -519,15 +535,15 @@ impl State {
             || self.pgs.changes().next().is_some()
             || self.volumes.changes().next().is_some()
             || self.trees.changes().next().is_some()
-            || self.cuts.changes().next().is_some()
+            || self.barriers.changes().next().is_some()
             || self.policies.changes().next().is_some()
-            || self.known_trees.changes().next().is_some()
+            || self.reported_trees.changes().next().is_some()
             || self.catalog_parts.changes().next().is_some()
             || self.mappings.changes().next().is_some()
             || self.properties.changes().next().is_some()
             || self.tokens.changes().next().is_some()
             || self.bad_tokens.changes().next().is_some()
-            || self.group_reports.changes().next().is_some()
+            || self.pg_reports.changes().next().is_some()
             || self.jobs.changes().next().is_some()
             || self.users.changes().next().is_some()
             || self.passwords.changes().next().is_some()

@@ -6,21 +6,21 @@ use pflex_proto::ids::{LogTime, SdcId, SdsId};
 
 /// The sender of rejected tokens. The SDC id is unauthenticated: it comes from the client's handshake.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct BadSource {
+pub struct RejectionSource {
     /// The SDC id claimed in the handshake.
     pub sdc: SdcId,
     /// The peer address.
     pub address: IpAddr,
 }
 
-impl BadSource {
+impl RejectionSource {
     /// Aggregates all sources that are not tracked individually. No client connects from this address.
     pub const OTHERS: Self = Self { sdc: SdcId(0), address: IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
 }
 
 /// Counts of rejected tokens, by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Flaws {
+pub struct RejectionCounts {
     /// Signature or MAC does not match.
     pub forged: u64,
     /// The token had expired.
@@ -35,7 +35,7 @@ pub struct Flaws {
     pub unknown_key: u64,
 }
 
-impl Flaws {
+impl RejectionCounts {
     /// Returns each count with its name, starting with the reasons that no well-behaved client causes.
     pub fn by_name(self) -> [(&'static str, u64); 6] {
         [
@@ -50,21 +50,21 @@ impl Flaws {
 
     /// Returns whether any rejection indicates a misbehaving client. Expired and revoked tokens and unknown keys are
     /// normal for a client that was disconnected.
-    pub fn accuse(self) -> bool {
+    pub fn is_suspicious(self) -> bool {
         self.forged > 0 || self.replayed > 0 || self.foreign > 0
     }
 
     /// Returns the sum of both counts.
     pub fn plus(self, more: Self) -> Self {
-        self.with(more, u64::saturating_add)
+        self.combine(more, u64::saturating_add)
     }
 
     /// Returns the increase since `before`.
     pub fn since(self, before: Self) -> Self {
-        self.with(before, u64::saturating_sub)
+        self.combine(before, u64::saturating_sub)
     }
 
-    fn with(self, other: Self, f: fn(u64, u64) -> u64) -> Self {
+    fn combine(self, other: Self, f: fn(u64, u64) -> u64) -> Self {
         Self {
             forged: f(self.forged, other.forged),
             expired: f(self.expired, other.expired),
@@ -78,15 +78,15 @@ impl Flaws {
 
 /// The rejected tokens of one source.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BadTokens {
+pub struct RejectedTokens {
     /// The sender.
-    pub source: BadSource,
+    pub source: RejectionSource,
     /// Total counts.
-    pub refused: Flaws,
+    pub refused: RejectionCounts,
     /// The counts already reported in audit events.
-    pub told: Flaws,
+    pub reported: RejectionCounts,
     /// Time of the last audit event; `None` only while the source's first command is being applied.
-    pub told_at: Option<LogTime>,
+    pub reported_at: Option<LogTime>,
     /// Time of the first rejection.
     pub first: LogTime,
     /// Time of the latest rejection.

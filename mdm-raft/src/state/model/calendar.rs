@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_weekdays_are_read_as_people_write_them() {
+    fn times_and_weekdays_are_parsed() {
         let read = |at, on| Calendar::parse(at, on, "").map(|it| (it.at(), it.on(), it.time_zone));
         let expected = |at: &str, on: &str| Ok((at.to_owned(), on.to_owned(), "UTC".to_owned()));
         assert_eq!(read("", ""), expected("00:00", ""));

@@ -7,7 +7,7 @@ use pflex_proto::ids::{
     SdcId, SdsId, StoreUuid, TokenId, VolumeId,
 };
 
-use super::{CatalogRecovery, CutId, JobId, Lineage, Registration};
+use super::{BarrierId, CatalogRecovery, JobId, Lineage, Registration};
 
 /// The cluster's identity, created by the bootstrap command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,12 +33,12 @@ pub struct Cluster {
     /// Log history, used to detect rolled-back MDMs.
     pub lineage: Lineage,
     /// The client API requires authentication: a login, or being the owner of the MDM's host.
-    pub closed: bool,
+    pub requires_authentication: bool,
 }
 
 impl Cluster {
     /// Creates the record of a new cluster.
-    pub fn new(id: ClusterId, newest_key: KeyId, closed: bool) -> Self {
+    pub fn new(id: ClusterId, newest_key: KeyId, requires_authentication: bool) -> Self {
         Self {
             id,
             generation: ClusterGeneration(1),
@@ -49,7 +49,7 @@ impl Cluster {
             revision_of_backup: Revision(0),
             catalogs: None,
             lineage: Lineage::default(),
-            closed,
+            requires_authentication,
         }
     }
 }
@@ -72,7 +72,7 @@ pub struct Counters {
     pub volume: VolumeId,
     pub token: TokenId,
     pub client: ClientId,
-    pub cut: CutId,
+    pub barrier: BarrierId,
     pub job: JobId,
 }
 
@@ -101,19 +101,19 @@ pub struct EvictionHold {
 
 impl EvictionHold {
     /// No replicas are moved for this long, which covers a few elections and their grace periods.
-    const GOOD_MS: u64 = 60_000;
+    const DURATION_MS: u64 = 60_000;
     /// A leadership transfer takes a second or two, even on a busy machine. A later leadership is unrelated to the
     /// hold.
     const HAND_OVER_MS: u64 = 10_000;
 
     /// Returns whether the hold is recent enough that the silent servers may still be missing.
     pub fn is_recent(&self, now: LogTime) -> bool {
-        now.get().saturating_sub(self.at.get()) < Self::GOOD_MS
+        now.get().saturating_sub(self.at.get()) < Self::DURATION_MS
     }
 
     /// Returns whether the leadership that started at `began` resulted from this hold, and must check the same servers
     /// again.
-    pub fn led_to(&self, began: LogTime, now: LogTime) -> bool {
+    pub fn caused_leadership(&self, began: LogTime, now: LogTime) -> bool {
         self.is_recent(now) && began.get().saturating_sub(self.at.get()) < Self::HAND_OVER_MS
     }
 }

@@ -1,4 +1,4 @@
-//! Volume trees with more than one layer, and snapshot barriers (`Cut`), at which volumes switch to a new layer.
+//! Volume trees with more than one layer, and snapshot barriers (`Barrier`), at which volumes switch to a new layer.
 //!
 //! Snapshots and clones are volumes (`Volume`). `pflex_proto::tree` defines the layers of a tree.
 
@@ -14,9 +14,9 @@ use super::Tick;
 
 /// Id of a snapshot barrier. Ids are never reused, so they permanently identify the volumes that one barrier created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct CutId(pub u64);
+pub struct BarrierId(pub u64);
 
-impl fmt::Display for CutId {
+impl fmt::Display for BarrierId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -49,7 +49,7 @@ impl VolumeTree {
 
 /// What a snapshot barrier does with the layers that it closes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
+pub enum BarrierPurpose {
     /// Creates snapshots, which are read-only by default.
     Snapshots,
     /// Creates clones, which are writable at once.
@@ -75,10 +75,10 @@ pub enum Purpose {
     },
 }
 
-impl Purpose {
+impl BarrierPurpose {
     /// Returns the offset from which reads and writes are paused during an attempt (L15). `None` means that only writes
     /// are paused, briefly.
-    pub const fn holds_from(self) -> Option<u64> {
+    pub const fn pauses_io_from(self) -> Option<u64> {
         match self {
             Self::Snapshots | Self::Clones | Self::Tick(_) | Self::Move { last: false } => None,
             Self::Restore { .. } | Self::Move { last: true } => Some(0),
@@ -94,7 +94,7 @@ impl Purpose {
 
 /// The requester of a snapshot barrier and the options for its snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct CutRequest {
+pub struct BarrierRequest {
     /// The request whose stored outcome becomes the barrier's result (S17), so that any leader answers a retry
     /// identically.
     pub by: Option<(ClientId, ClientSequence)>,
@@ -106,13 +106,13 @@ pub struct CutRequest {
 
 /// An open snapshot barrier: its volumes switch to new layers at a single point in time (L3).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Cut {
+pub struct Barrier {
     /// The barrier's id.
-    pub id: CutId,
+    pub id: BarrierId,
     /// What the barrier is for.
-    pub purpose: Purpose,
+    pub purpose: BarrierPurpose,
     /// The requester and the snapshot options.
-    pub request: CutRequest,
+    pub request: BarrierRequest,
     /// The current attempt, counted from 1.
     pub attempt: u32,
     /// Revision at which the attempt began. A server takes part once it has applied that map revision (L2).
@@ -122,12 +122,12 @@ pub struct Cut {
     /// When the first attempt began.
     pub begun: LogTime,
     /// The volumes, in request order.
-    pub volumes: Vec<CutVolume>,
+    pub volumes: Vec<BarrierVolume>,
 }
 
 /// A volume in a snapshot barrier. Its new layer for this attempt is `Volume::head`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CutVolume {
+pub struct BarrierVolume {
     /// The volume's id.
     pub volume: VolumeId,
     /// The previous head layer, which this attempt closes. The barrier pins it, so it is not merged.
@@ -138,9 +138,9 @@ pub struct CutVolume {
 
 /// A volume's open snapshot barrier, as published in the cluster map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OpenCut {
+pub struct OpenBarrier {
     /// The barrier's id.
-    pub id: CutId,
+    pub id: BarrierId,
     /// The current attempt.
     pub attempt: u32,
     /// The head layer before this attempt. Servers must not write any lower layer (L5).
@@ -148,12 +148,12 @@ pub struct OpenCut {
     /// The attempt can no longer succeed. Servers switch to the new head layer without waiting for the leader.
     pub void: bool,
     /// What the barrier is for.
-    pub purpose: Purpose,
+    pub purpose: BarrierPurpose,
 }
 
-impl Cut {
+impl Barrier {
     /// Returns the layer of `volume` that this barrier closes, or `None` if the volume is not part of it.
-    pub fn closes(&self, volume: VolumeId) -> Option<LayerId> {
+    pub fn closed_layer(&self, volume: VolumeId) -> Option<LayerId> {
         self.volumes.iter().find(|one| one.volume == volume).map(|one| one.from)
     }
 }

@@ -61,7 +61,7 @@ pub struct EventPart {
 
 /// A view of an event, restricted to one object.
 #[derive(Clone, Copy, Debug)]
-pub struct Told<'a> {
+pub struct ObjectEvent<'a> {
     /// The command's revision.
     pub revision: Revision,
     /// The event type, as `noun.verb`.
@@ -74,12 +74,12 @@ pub struct Told<'a> {
 
 impl Event {
     /// Returns the part of this event that concerns `object`, if any.
-    pub fn told_of(&self, object: &str) -> Option<Told<'_>> {
+    pub fn for_object(&self, object: &str) -> Option<ObjectEvent<'_>> {
         let (kind, what) = if self.object == object {
             (&self.kind, &self.what)
         } else {
             self.parts.iter().find(|part| part.object == object).map(|part| (&part.kind, &part.what))?
         };
-        Some(Told { revision: self.revision, kind, what, who: &self.who })
+        Some(ObjectEvent { revision: self.revision, kind, what, who: &self.who })
     }
 }

@@ -87,18 +87,18 @@ pub struct Job {
     /// The current state.
     pub state: JobState,
     /// Number of PGs that lack a replica or have one that must move.
-    pub groups_left: u32,
+    pub pgs_left: u32,
     /// For a rebalance: number of PGs whose moves have not started.
     pub planned: u32,
     /// Number of PGs completed since the job was opened. Never decreases.
-    pub groups_done: u64,
+    pub pgs_done: u64,
     /// When the job was opened.
     pub opened: Moment,
     /// When the job finished; `None` until then.
     pub finished: Option<Moment>,
     /// When the current `state` began.
     pub since: LogTime,
-    /// The value of `groups_done` at `since`.
+    /// The value of `pgs_done` at `since`.
     pub done_before: u64,
     /// Human-readable reason for the job.
     pub why: String,
@@ -118,8 +118,8 @@ impl Job {
     /// Estimates the remaining time from the PGs completed since `since`. Returns `None` if none was, or the job is not
     /// running.
     pub fn eta_ms(&self, now: LogTime) -> Option<u64> {
-        let done = self.groups_done.checked_sub(self.done_before).filter(|done| *done > 0)?;
+        let done = self.pgs_done.checked_sub(self.done_before).filter(|done| *done > 0)?;
         let took = now.get().saturating_sub(self.since.get());
-        (self.state == JobState::Running).then(|| took.saturating_mul(u64::from(self.groups_left)) / done)
+        (self.state == JobState::Running).then(|| took.saturating_mul(u64::from(self.pgs_left)) / done)
     }
 }

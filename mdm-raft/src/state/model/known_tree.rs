@@ -5,7 +5,7 @@ use super::{Volume, VolumeTree};
 /// The newest reported version of a volume tree. A device persists a tree before acting on it, so any device that
 /// merged or wrote layers knows about them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KnownTree {
+pub struct ReportedTree {
     /// The tree as of its last change.
     pub tree: VolumeTree,
     /// All volumes of the tree at that revision.

@@ -6,7 +6,7 @@
 //! know it.
 
 use pflex_proto::{
-    followed::{Followed, LeadershipMark},
+    followed::{HistoryPosition, LeadershipMark},
     ids::{ClusterGeneration, Revision, VolumeId},
 };
 
@@ -33,13 +33,13 @@ pub struct Lineage {
 
 /// The result of comparing a caller's log position with this history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum HistoryMatch {
     /// The history contains the position, or does not reach back far enough to tell.
-    Has,
+    Contains,
     /// The history has not reached that revision.
     Behind,
     /// Another leadership wrote that revision: the histories have diverged.
-    Parted,
+    Diverged,
 }
 
 impl Lineage {
@@ -50,15 +50,15 @@ impl Lineage {
     }
 
     /// Compares `point` with this history, which has the given `generation` and is at revision `at`.
-    pub fn judge(&self, generation: ClusterGeneration, at: Revision, point: &Followed) -> Verdict {
+    pub fn compare(&self, generation: ClusterGeneration, at: Revision, point: &HistoryPosition) -> HistoryMatch {
         if point.generation != generation {
             // Generations are checked separately (S19).
-            return Verdict::Has;
+            return HistoryMatch::Contains;
         }
         if point.revision > at {
-            return Verdict::Behind;
+            return HistoryMatch::Behind;
         }
         let known = self.leadership_at(point.revision).filter(|_| point.leadership != LeadershipMark::default());
-        if known.is_some_and(|mark| mark != point.leadership) { Verdict::Parted } else { Verdict::Has }
+        if known.is_some_and(|mark| mark != point.leadership) { HistoryMatch::Diverged } else { HistoryMatch::Contains }
     }
 }

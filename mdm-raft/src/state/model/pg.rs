@@ -48,5 +48,5 @@ pub struct Pg {
     /// In a writeback pool: in-sync replicas or holders that restarted and lost their unflushed writes. They do not
     /// serve while another replica may still have those writes (S2, S14). While there is a primary, this contains only
     /// out-of-sync holders.
-    pub forgot: BTreeSet<DeviceId>,
+    pub lost_unflushed: BTreeSet<DeviceId>,
 }

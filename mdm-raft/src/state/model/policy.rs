@@ -21,7 +21,7 @@ pub struct Minute(pub u64);
 
 impl Minute {
     /// Returns the minute that contains `now`.
-    pub const fn of(now: pflex_proto::ids::LogTime) -> Self {
+    pub const fn containing(now: pflex_proto::ids::LogTime) -> Self {
         Self(now.get() / 60_000)
     }
 }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_level_has_every_so_many_th_tick_of_the_one_below() {
+    fn each_level_takes_every_nth_tick_of_the_level_below() {
         let policy = Policy {
             id: PolicyId(1),
             name: "h".into(),

@@ -31,14 +31,14 @@ impl KnownConfig {
     }
 
     /// Returns whether `device` is in the in-sync set.
-    pub fn names(&self, device: DeviceId) -> bool {
+    pub fn has_in_sync(&self, device: DeviceId) -> bool {
         self.in_sync.iter().any(|member| member.device == device)
     }
 }
 
 /// All known configurations of one PG.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct GroupReports {
+pub struct PgReports {
     /// The PG, which the restored state may not contain.
     pub pg: PgId,
     /// The configuration from the backup. After the recovery: the chosen one, kept while the PG waits for a replica.

@@ -14,12 +14,12 @@ pub struct PoolScrub {
     /// When the last device finished; `None` while the scrub runs.
     pub ended: Option<Moment>,
     /// The results; all zero while the scrub runs.
-    pub found: ScrubFound,
+    pub found: ScrubFindings,
 }
 
 /// What a scrub found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ScrubFound {
+pub struct ScrubFindings {
     /// Chunks that were compared.
     pub chunks: u64,
     /// Blocks that some replica could not read.
@@ -32,7 +32,7 @@ pub struct ScrubFound {
 
 impl PoolScrub {
     /// Returns whether the scrub is in progress.
-    pub const fn runs(&self) -> bool {
+    pub const fn is_running(&self) -> bool {
         self.ended.is_none()
     }
 }
@@ -51,7 +51,7 @@ pub struct DeviceFaults {
     /// Replicas that this device's scrubs found to differ despite valid checksums (I4).
     pub scrub_mismatches: u64,
     /// When these counters were recorded.
-    pub noted: LogTime,
+    pub recorded_at: LogTime,
 }
 
 impl DeviceFaults {
@@ -80,7 +80,7 @@ impl DeviceFaults {
     }
 
     /// Describes the faults, as the end of a sentence about the device.
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
         let said = [
             of(

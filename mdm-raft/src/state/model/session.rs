@@ -17,15 +17,15 @@ pub struct Session {
     pub last_seen: LogTime,
     /// Outcomes of lower sequence numbers have been dropped.
     pub low_water: ClientSequence,
-    /// Total [`KeptOutcome::weight`] of the stored outcomes.
-    pub kept: u32,
+    /// Total [`StoredOutcome::weight`] of the stored outcomes.
+    pub stored_weight: u32,
     /// The user who opened the session and alone may use it; `None` if the caller was not logged in.
     pub user: Option<UserId>,
 }
 
 /// The first outcome of one request.
 #[derive(Clone, PartialEq, Debug)]
-pub struct KeptOutcome {
+pub struct StoredOutcome {
     /// The session.
     pub client: ClientId,
     /// The request.
@@ -36,7 +36,7 @@ pub struct KeptOutcome {
     pub outcome: Outcome,
 }
 
-impl KeptOutcome {
+impl StoredOutcome {
     /// Returns this outcome's cost against the session limit: one, plus one for each full 4 KiB.
     pub fn weight(&self) -> u32 {
         1 + u32::try_from(self.outcome.encoded_len() >> 12).unwrap_or(u32::MAX - 1)

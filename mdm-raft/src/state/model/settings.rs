@@ -87,7 +87,7 @@ pub struct Settings(BTreeMap<&'static str, u64>);
 
 impl Setting {
     /// Looks up a setting by its key.
-    pub fn of(key: &str) -> Option<Self> {
+    pub fn from_key(key: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|setting| setting.key() == key)
     }
 }
@@ -108,7 +108,7 @@ impl Settings {
     }
 
     /// Returns the overridden settings as key and value.
-    pub fn chosen(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn overrides(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.0.iter().map(|(key, value)| (*key, *value))
     }
 }

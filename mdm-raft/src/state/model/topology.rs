@@ -10,7 +10,7 @@ use pflex_proto::{
     rebuild::RebuildPolicy,
 };
 
-use super::{Component, DeviceFaults, Losses, Moment, PoolScrub};
+use super::{Component, DeviceFaults, FailureHistory, Moment, PoolScrub};
 use crate::placement::FaultDomain;
 
 /// A protection domain: a set of SDSs and pools that shares nothing with other domains.
@@ -68,29 +68,29 @@ pub struct Pool {
     /// The latest scrub, if any.
     pub scrub: Option<PoolScrub>,
     /// An operator cancelled the rebalance. None starts automatically until one is requested or a device is added.
-    pub left_alone: bool,
+    pub rebalance_cancelled: bool,
     /// The latest capacity warning; `None` while the pool has enough free space.
-    pub filling: Option<Filling>,
+    pub fullness: Option<FullnessWarning>,
     /// The last reported reason why missing replicas cannot be rebuilt; `None` while they can.
-    pub no_place: Option<NoPlace>,
+    pub placement_problem: Option<PlacementProblem>,
 }
 
 /// What a pool lacks to rebuild its missing replicas. Informational only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NoPlace {
+pub enum PlacementProblem {
     /// Another fault domain with a device in service.
-    Domain = 1,
+    NoFaultDomain = 1,
     /// Free space on an eligible device.
-    Room = 2,
+    NoSpace = 2,
 }
 
-impl NoPlace {
+impl PlacementProblem {
     /// Decodes the number used in rows and commands. Returns `None` if nothing is lacking or the value is from a later
     /// version.
-    pub const fn of(number: u32) -> Option<Self> {
+    pub const fn from_code(number: u32) -> Option<Self> {
         match number {
-            1 => Some(Self::Domain),
-            2 => Some(Self::Room),
+            1 => Some(Self::NoFaultDomain),
+            2 => Some(Self::NoSpace),
             _ => None,
         }
     }
@@ -98,7 +98,7 @@ impl NoPlace {
 
 /// A capacity warning for a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Filling {
+pub struct FullnessWarning {
     /// The warning level.
     pub stage: Fullness,
     /// Utilisation of the device that will fill up first.
@@ -121,8 +121,8 @@ pub enum Fullness {
 }
 
 impl Fullness {
-    /// Returns the pool state shown to users. `Filling` is still shown as "ok".
-    pub const fn word(self) -> &'static str {
+    /// Returns the pool state shown to users. `FullnessWarning` is still shown as "ok".
+    pub const fn label(self) -> &'static str {
         match self {
             Self::Filling => "ok",
             Self::NearlyFull => "nearly full",
@@ -132,7 +132,7 @@ impl Fullness {
 
     /// Decodes the number used in rows and commands. Returns `None` if there is no warning or the value is from a later
     /// version.
-    pub const fn of(stage: u32) -> Option<Self> {
+    pub const fn from_code(stage: u32) -> Option<Self> {
         match stage {
             1 => Some(Self::Filling),
             2 => Some(Self::NearlyFull),
@@ -145,7 +145,7 @@ impl Fullness {
 impl Pool {
     /// Returns whether the pool's PGs have been split (S25). A process without split support would then use the wrong
     /// PGs.
-    pub const fn has_doubled(&self) -> bool {
+    pub const fn is_split(&self) -> bool {
         self.pg_count > self.first_pg_count
     }
 }
@@ -187,9 +187,9 @@ pub struct Registration {
     /// The host name.
     pub host_name: String,
     /// The build supports PG splits (S25).
-    pub follows_doubling: bool,
+    pub supports_pg_split: bool,
     /// The build supports volume layers (snapshots).
-    pub follows_layers: bool,
+    pub supports_layers: bool,
 }
 
 impl Registration {
@@ -200,13 +200,13 @@ impl Registration {
     }
 
     /// Returns whether the process is registered and lacks PG split support (S25).
-    pub fn ignores_doubling(&self) -> bool {
-        !self.follows_doubling && !self.is_void()
+    pub fn lacks_split_support(&self) -> bool {
+        !self.supports_pg_split && !self.is_void()
     }
 
     /// Returns whether the process is registered and lacks layer support, so that it would overwrite snapshots.
-    pub fn ignores_layers(&self) -> bool {
-        !self.follows_layers && !self.is_void()
+    pub fn lacks_layer_support(&self) -> bool {
+        !self.supports_layers && !self.is_void()
     }
 }
 
@@ -255,7 +255,7 @@ impl Sds {
     }
 
     /// Returns whether the SDS is being drained in preparation for protected maintenance.
-    pub const fn is_preparing(&self) -> bool {
+    pub const fn is_preparing_maintenance(&self) -> bool {
         self.protected.is_some() && self.maintenance.is_none()
     }
 
@@ -285,13 +285,13 @@ pub struct Device {
     /// The registered process has the device open, and neither it nor its SDS has been declared down since.
     pub alive: bool,
     /// Recent failures of this device while its SDS stayed up.
-    pub losses: Losses,
+    pub failures: FailureHistory,
     /// The device has not registered since the cluster was restored from a backup (S19).
     pub awaited: bool,
     /// The process that completed this device's recovery report. Cleared when the device registers.
     pub reported_by: Option<ProcessId>,
     /// When the device went out of service; `None` while it is in service.
-    pub lost_at: Option<LogTime>,
+    pub down_since: Option<LogTime>,
     /// Describes how much slower the disk is than its peers; `None` if it is not slow.
     pub slow: Option<String>,
     /// The last recorded disk fault counters; `None` if there were no faults.
@@ -300,14 +300,14 @@ pub struct Device {
     /// move away.
     pub draining: Option<Moment>,
     /// The drain is temporary and ends with the protected maintenance of the SDS.
-    pub lent: bool,
+    pub drain_is_temporary: bool,
     /// The device was drained for a protected maintenance that has ended. Once it is in service, a rebalance refills it
     /// regardless of `rebalance.auto` and clears this flag.
-    pub owed: bool,
+    pub needs_refill: bool,
     /// Number of durable journal groups at the last sample; 0 if unknown. Files with fewer have been rolled back (S26).
     pub journal_groups: u64,
     /// The backoff after the device had no space for a resync, if any.
-    pub no_room: Option<NoRoom>,
+    pub out_of_space: Option<OutOfSpaceBackoff>,
     /// Why the SDS refuses to use the device; `None` if it has reported no refusal.
     pub refused: Option<DeviceRefusal>,
 }
@@ -320,43 +320,43 @@ pub struct DeviceRefusal {
     /// The device lacks acknowledged writes but is otherwise sound, so it can be reinitialised.
     pub incomplete: bool,
     /// An operator agreed to discard the device's data.
-    pub given_up: bool,
+    pub discard_approved: bool,
     /// The SDS was given permission to reinitialise the device.
-    pub emptied: bool,
+    pub reinit_allowed: bool,
     /// An operator chose to continue with the device's older files.
-    pub as_it_is: bool,
+    pub use_older_files: bool,
 }
 
 /// Exponential backoff for a device that had no space for a replica. A cancelled move drops the data it copied, so
 /// without a backoff a nearly full device would be chosen, filled and emptied endlessly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NoRoom {
+pub struct OutOfSpaceBackoff {
     /// The device receives no replicas before this time.
     pub until: LogTime,
     /// Length of the current backoff.
     pub pause_ms: u64,
 }
 
-impl NoRoom {
-    const SHORTEST_MS: u64 = 10 * 60 * 1_000;
-    const LONGEST_MS: u64 = 24 * 60 * 60 * 1_000;
+impl OutOfSpaceBackoff {
+    const MIN_MS: u64 = 10 * 60 * 1_000;
+    const MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 
     /// Returns the next backoff. It restarts at the minimum if the previous one ended at least a day ago.
-    pub fn again(before: Option<Self>, now: LogTime) -> Self {
-        let lately = before.filter(|before| now.get().saturating_sub(before.until.get()) < Self::LONGEST_MS);
-        let pause_ms = lately.map_or(Self::SHORTEST_MS, |before| (before.pause_ms * 2).min(Self::LONGEST_MS));
+    pub fn after(before: Option<Self>, now: LogTime) -> Self {
+        let lately = before.filter(|before| now.get().saturating_sub(before.until.get()) < Self::MAX_MS);
+        let pause_ms = lately.map_or(Self::MIN_MS, |before| (before.pause_ms * 2).min(Self::MAX_MS));
         Self { until: LogTime(now.get().saturating_add(pause_ms)), pause_ms }
     }
 }
 
 impl Device {
     /// Returns the end of the device's out-of-space backoff, or `None` if there is none at `now`.
-    pub fn without_room(&self, now: LogTime) -> Option<LogTime> {
-        self.no_room.map(|no_room| no_room.until).filter(|until| now < *until)
+    pub fn out_of_space_until(&self, now: LogTime) -> Option<LogTime> {
+        self.out_of_space.map(|no_room| no_room.until).filter(|until| now < *until)
     }
 
     /// Returns whether the device can hold replicas: it is in service and not draining.
-    pub const fn is_here(&self) -> bool {
+    pub const fn accepts_replicas(&self) -> bool {
         self.alive && self.draining.is_none()
     }
 
@@ -364,16 +364,16 @@ impl Device {
     ///
     /// # Errors
     /// The device is in service, or its SDS has not reported it as incomplete.
-    pub fn may_be_reset(&self) -> Result<&DeviceRefusal, &'static str> {
+    pub fn check_resettable(&self) -> Result<&DeviceRefusal, &'static str> {
         let refused = self.refused.as_ref().filter(|refused| refused.incomplete && !self.alive);
         refused
             .ok_or("its server has not reported it as incomplete, so there is nothing to reset; see `pflex why device`")
     }
 
-    /// Puts the device into or out of service. A device that is already out of service keeps its `lost_at`.
-    pub fn serve(&mut self, alive: bool, now: LogTime) {
+    /// Puts the device into or out of service. A device that is already out of service keeps its `down_since`.
+    pub fn set_in_service(&mut self, alive: bool, now: LogTime) {
         self.alive = alive;
-        self.lost_at = if alive { None } else { Some(self.lost_at.unwrap_or(now)) };
+        self.down_since = if alive { None } else { Some(self.down_since.unwrap_or(now)) };
     }
 }
 

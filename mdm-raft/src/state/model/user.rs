@@ -60,7 +60,7 @@ pub struct Credential {
     /// When the token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
     /// Creation time by wall clock, for display.
-    pub made_at_ms: u64,
+    pub created_at_ms: u64,
     /// The type of credential.
     pub kind: CredentialKind,
 }
@@ -90,7 +90,7 @@ pub enum CredentialKind {
 
 impl Credential {
     /// Returns whether the credential has expired permanently.
-    pub fn is_over(&self, now: LogTime) -> bool {
+    pub fn is_expired(&self, now: LogTime) -> bool {
         match &self.kind {
             CredentialKind::Login { until, .. } => *until <= now,
             CredentialKind::Key { .. } | CredentialKind::Code => self.until.is_some_and(|until| until <= now),

@@ -2,7 +2,7 @@
 
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
-use super::{CutId, PolicyId, Tick};
+use super::{BarrierId, PolicyId, Tick};
 
 /// How IO on a volume is authorised (S20, S21).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ pub struct Protection {
 
 impl Protection {
     /// Returns whether the protection is still in effect.
-    pub const fn holds(&self, now: LogTime, wall_ms: u64) -> bool {
+    pub const fn is_in_effect(&self, now: LogTime, wall_ms: u64) -> bool {
         now.get() < self.until.get() || wall_ms < self.until_wall_ms
     }
 }
@@ -68,11 +68,11 @@ pub struct Volume {
     /// The volume is a read-only snapshot: its head is a closed layer.
     pub frozen: bool,
     /// For a snapshot: the source volume, which may have been deleted.
-    pub of: Option<VolumeId>,
+    pub snapshot_of: Option<VolumeId>,
     /// The open snapshot barrier that the volume is part of, if any.
-    pub cut: Option<CutId>,
+    pub barrier: Option<BarrierId>,
     /// The snapshot barrier that created this volume. All volumes from one barrier are mutually consistent.
-    pub taken: Option<CutId>,
+    pub created_by_barrier: Option<BarrierId>,
     /// The snapshot policy attached to this volume.
     pub policy: Option<PolicyId>,
     /// For a scheduled snapshot: the policy run that took it.
@@ -83,7 +83,7 @@ pub struct Volume {
 
 impl Volume {
     /// Returns the bytes provisioned for this volume; 0 for a read-only snapshot, which cannot grow.
-    pub const fn promised(&self) -> u64 {
+    pub const fn provisioned_bytes(&self) -> u64 {
         if self.frozen { 0 } else { self.size.get() }
     }
 

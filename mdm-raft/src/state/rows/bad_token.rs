@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use pflex_proto::ids::{LogTime, SdcId, SdsId};
 
 use super::{
-    Row, RowError,
+    Row, RowError, decode_value, encode_value,
     key::{KeyReader, KeyWriter},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
-    model::{BadSource, BadTokens, Flaws},
+    model::{RejectedTokens, RejectionCounts, RejectionSource},
     table::Table,
 };
 
@@ -22,34 +22,34 @@ fn address_bits(address: IpAddr) -> u128 {
     }
 }
 
-fn flaws_row(flaws: Flaws) -> proto::Flaws {
-    let Flaws { forged, expired, revoked, replayed, foreign, unknown_key } = flaws;
+fn rejection_counts_row(rejections: RejectionCounts) -> proto::Flaws {
+    let RejectionCounts { forged, expired, revoked, replayed, foreign, unknown_key } = rejections;
     proto::Flaws { forged, expired, revoked, replayed, foreign, unknown_key }
 }
 
-fn flaws(row: Option<proto::Flaws>) -> Flaws {
+fn rejection_counts(row: Option<proto::Flaws>) -> RejectionCounts {
     let proto::Flaws { forged, expired, revoked, replayed, foreign, unknown_key } = row.unwrap_or_default();
-    Flaws { forged, expired, revoked, replayed, foreign, unknown_key }
+    RejectionCounts { forged, expired, revoked, replayed, foreign, unknown_key }
 }
 
-impl Row for BadTokens {
+impl Row for RejectedTokens {
     const TABLE: Table = Table::BadTokens;
-    type Key = BadSource;
+    type Key = RejectionSource;
 
-    fn key(&self) -> BadSource {
+    fn key(&self) -> RejectionSource {
         self.source
     }
 
-    fn encode_key(source: BadSource) -> Vec<u8> {
+    fn encode_key(source: RejectionSource) -> Vec<u8> {
         let bits = address_bits(source.address);
         KeyWriter::default().u32(source.sdc.get()).u64((bits >> 64) as u64).u64(bits as u64).done()
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::BadTokens {
-            refused: Some(flaws_row(self.refused)),
-            told: Some(flaws_row(self.told)),
-            told_log_ms: self.told_at.map(LogTime::get),
+        encode_value(&proto::BadTokens {
+            refused: Some(rejection_counts_row(self.refused)),
+            told: Some(rejection_counts_row(self.reported)),
+            told_log_ms: self.reported_at.map(LogTime::get),
             first_log_ms: self.first.get(),
             last_log_ms: self.last.get(),
             by_sds: self.by.get(),
@@ -57,17 +57,17 @@ impl Row for BadTokens {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::BadTokens = open(value)?;
+        let row: proto::BadTokens = decode_value(value)?;
         let mut reader = KeyReader::new(key);
         let (sdc, high, low) = (SdcId(reader.u32()?), reader.u64()?, reader.u64()?);
         reader.end()?;
         let bits = u128::from(high) << 64 | u128::from(low);
         let address = IpAddr::V6(Ipv6Addr::from_bits(bits)).to_canonical();
         Ok(Self {
-            source: BadSource { sdc, address },
-            refused: flaws(row.refused),
-            told: flaws(row.told),
-            told_at: row.told_log_ms.map(LogTime),
+            source: RejectionSource { sdc, address },
+            refused: rejection_counts(row.refused),
+            reported: rejection_counts(row.told),
+            reported_at: row.told_log_ms.map(LogTime),
             first: LogTime(row.first_log_ms),
             last: LogTime(row.last_log_ms),
             by: SdsId(row.by_sds),

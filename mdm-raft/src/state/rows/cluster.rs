@@ -11,14 +11,14 @@ use pflex_proto::{
 };
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyWriter, one_u32, two_u32},
-    open, optional, proto, seal,
+    optional, proto,
     topology::registration,
 };
 use crate::state::{
     model::{
-        CatalogRecovery, Cluster, Component, Counters, CutId, EvictionHold, HistoryRow, JobId, Kind, Leadership,
+        BarrierId, CatalogRecovery, Cluster, Component, Counters, EvictionHold, HistoryRow, JobId, Kind, Leadership,
         Lineage, Link, MdmStores, Node, Position, Secret, SecretRow, Setting, Settings, TokenChain,
     },
     table::Table,
@@ -108,7 +108,7 @@ impl Row for ConfigRow {
 
     fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Cluster(cluster) => seal(&proto::Cluster {
+            Self::Cluster(cluster) => encode_value(&proto::Cluster {
                 id: cluster.id.as_bytes().to_vec(),
                 generation: cluster.generation.get(),
                 newest_key: cluster.newest_key.get(),
@@ -118,13 +118,13 @@ impl Row for ConfigRow {
                 unaccounted_volumes: cluster.lineage.unaccounted.iter().map(volumes_row).collect(),
                 volumes_unnamed: cluster.volumes_unnamed,
                 revision_of_backup: cluster.revision_of_backup.get(),
-                closed: cluster.closed,
+                closed: cluster.requires_authentication,
                 catalogs: cluster.catalogs.map(|it| proto::CatalogRecovery {
                     last_server: it.last_server.get(),
                     without_backup: it.without_backup,
                 }),
             }),
-            Self::Counters(c) => seal(&proto::Counters {
+            Self::Counters(c) => encode_value(&proto::Counters {
                 domain: c.domain.get(),
                 pool: c.pool.get(),
                 fault_set: c.fault_set.get(),
@@ -135,29 +135,29 @@ impl Row for ConfigRow {
                 volume: c.volume.get(),
                 token: c.token.get(),
                 client: c.client.get(),
-                cut: c.cut.0,
+                cut: c.barrier.0,
                 job: c.job.0,
             }),
-            Self::Position(position) => seal(&proto::Position {
+            Self::Position(position) => encode_value(&proto::Position {
                 revision: position.revision.get(),
                 log_time_ms: position.log_time.get(),
                 keeps_lineage: position.keeps_lineage,
                 command_version_used: position.command_version_used,
             }),
             Self::TokenChain(chain) => {
-                seal(&proto::TokenChain { anchor: chain.anchor.0.to_vec(), head: chain.head.0.to_vec() })
+                encode_value(&proto::TokenChain { anchor: chain.anchor.0.to_vec(), head: chain.head.0.to_vec() })
             }
-            Self::Settings(settings) => seal(&proto::Settings {
-                chosen: settings.chosen().map(|(key, value)| (key.to_owned(), value)).collect(),
+            Self::Settings(settings) => encode_value(&proto::Settings {
+                chosen: settings.overrides().map(|(key, value)| (key.to_owned(), value)).collect(),
             }),
             Self::MdmStores(stores) => {
                 let stores = stores.iter().map(|(id, store)| (id.get(), store.as_bytes().to_vec()));
-                seal(&proto::MdmStores { stores: stores.collect() })
+                encode_value(&proto::MdmStores { stores: stores.collect() })
             }
             Self::RemovedMdms(removed) => {
-                seal(&proto::RemovedMdms { ids: removed.iter().copied().map(MdmId::get).collect() })
+                encode_value(&proto::RemovedMdms { ids: removed.iter().copied().map(MdmId::get).collect() })
             }
-            Self::EvictionHold(hold) => seal(&proto::EvictionHold { by: hold.by, at_log_ms: hold.at.get() }),
+            Self::EvictionHold(hold) => encode_value(&proto::EvictionHold { by: hold.by, at_log_ms: hold.at.get() }),
         }
     }
 
@@ -168,16 +168,16 @@ impl Row for ConfigRow {
             .ok_or_else(|| RowError::Key { key: key.to_vec() })?;
         Ok(match key {
             ConfigKey::Cluster => {
-                let row: proto::Cluster = open(value)?;
+                let row: proto::Cluster = decode_value(value)?;
                 Self::Cluster(Cluster {
-                    id: ClusterId::from_slice(&row.id).map_err(|why| bad("cluster id", why))?,
+                    id: ClusterId::from_slice(&row.id).map_err(|why| invalid_field("cluster id", why))?,
                     generation: ClusterGeneration(row.generation),
                     newest_key: KeyId(row.newest_key),
                     recovering: row.recovering,
                     devices_of_backup: optional(row.devices_of_backup).or(row.catalogs.map(|_| DeviceId(0))),
                     volumes_unnamed: row.volumes_unnamed,
                     revision_of_backup: Revision(row.revision_of_backup),
-                    closed: row.closed,
+                    requires_authentication: row.closed,
                     catalogs: row.catalogs.map(|it| CatalogRecovery {
                         last_server: SdsId(it.last_server),
                         without_backup: it.without_backup,
@@ -193,7 +193,7 @@ impl Row for ConfigRow {
                 })
             }
             ConfigKey::Counters => {
-                let row: proto::Counters = open(value)?;
+                let row: proto::Counters = decode_value(value)?;
                 Self::Counters(Counters {
                     domain: DomainId(row.domain),
                     pool: PoolId(row.pool),
@@ -205,12 +205,12 @@ impl Row for ConfigRow {
                     volume: VolumeId(row.volume),
                     token: TokenId(row.token),
                     client: ClientId(row.client),
-                    cut: CutId(row.cut),
+                    barrier: BarrierId(row.cut),
                     job: JobId(row.job),
                 })
             }
             ConfigKey::Position => {
-                let row: proto::Position = open(value)?;
+                let row: proto::Position = decode_value(value)?;
                 Self::Position(Position {
                     revision: Revision(row.revision),
                     log_time: LogTime(row.log_time_ms),
@@ -219,33 +219,33 @@ impl Row for ConfigRow {
                 })
             }
             ConfigKey::TokenChain => {
-                let row: proto::TokenChain = open(value)?;
+                let row: proto::TokenChain = decode_value(value)?;
                 Self::TokenChain(TokenChain { anchor: link(&row.anchor)?, head: link(&row.head)? })
             }
             ConfigKey::Settings => {
-                let row: proto::Settings = open(value)?;
+                let row: proto::Settings = decode_value(value)?;
                 let mut settings = Settings::default();
                 for (key, value) in row.chosen {
                     // Ignore settings that this version does not know.
-                    if let Some(setting) = Setting::of(&key) {
+                    if let Some(setting) = Setting::from_key(&key) {
                         settings.set(setting, value);
                     }
                 }
                 Self::Settings(settings)
             }
             ConfigKey::MdmStores => {
-                let row: proto::MdmStores = open(value)?;
+                let row: proto::MdmStores = decode_value(value)?;
                 let store = |(id, store): (u64, Vec<u8>)| {
-                    Ok((MdmId(id), StoreUuid::from_slice(&store).map_err(|why| bad("store", why))?))
+                    Ok((MdmId(id), StoreUuid::from_slice(&store).map_err(|why| invalid_field("store", why))?))
                 };
                 Self::MdmStores(row.stores.into_iter().map(store).collect::<Result<_, RowError>>()?)
             }
             ConfigKey::RemovedMdms => {
-                let row: proto::RemovedMdms = open(value)?;
+                let row: proto::RemovedMdms = decode_value(value)?;
                 Self::RemovedMdms(row.ids.into_iter().map(MdmId).collect())
             }
             ConfigKey::EvictionHold => {
-                let row: proto::EvictionHold = open(value)?;
+                let row: proto::EvictionHold = decode_value(value)?;
                 Self::EvictionHold(EvictionHold { by: row.by, at: LogTime(row.at_log_ms) })
             }
         })
@@ -266,7 +266,7 @@ const fn volumes_row((first, last): &(VolumeId, VolumeId)) -> proto::VolumeIds {
 
 /// Decodes a 32-byte hash chain link.
 pub(super) fn link(bytes: &[u8]) -> Result<Link, RowError> {
-    bytes.try_into().map(Link).map_err(|_| bad("link", format_args!("{} bytes long", bytes.len())))
+    bytes.try_into().map(Link).map_err(|_| invalid_field("link", format_args!("{} bytes long", bytes.len())))
 }
 
 impl Row for SecretRow {
@@ -282,16 +282,16 @@ impl Row for SecretRow {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Secret {
+        encode_value(&proto::Secret {
             secret: self.secret.0.to_vec(),
             last_expiry_log_ms: self.last_expiry.map_or(0, LogTime::get),
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Secret = open(value)?;
+        let row: proto::Secret = decode_value(value)?;
         let length = row.secret.len();
-        let secret = row.secret.try_into().map_err(|_| bad("secret", format_args!("{length} bytes long")))?;
+        let secret = row.secret.try_into().map_err(|_| invalid_field("secret", format_args!("{length} bytes long")))?;
         let last_expiry = Some(LogTime(row.last_expiry_log_ms)).filter(|at| *at > LogTime(0));
         Ok(Self { key: KeyId(one_u32(key)?), secret: Secret(secret), last_expiry })
     }
@@ -312,7 +312,7 @@ pub(super) fn kind_of(code: u32) -> Result<Kind, RowError> {
         2 => Kind::Sds,
         3 => Kind::Sdc,
         4 => Kind::Mgmt,
-        other => return Err(bad("component kind", other)),
+        other => return Err(invalid_field("component kind", other)),
     })
 }
 
@@ -338,7 +338,7 @@ impl Row for Node {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Node {
+        encode_value(&proto::Node {
             kind: kind_code(self.component.kind),
             name: self.name.clone(),
             registration: Some((&self.registration).into()),
@@ -346,8 +346,8 @@ impl Row for Node {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Node = open(value)?;
-        let registration = registration(row.registration)?.ok_or_else(|| bad("registration", "missing"))?;
+        let row: proto::Node = decode_value(value)?;
+        let registration = registration(row.registration)?.ok_or_else(|| invalid_field("registration", "missing"))?;
         Ok(Self { component: component(key)?, name: row.name, registration })
     }
 }
@@ -366,11 +366,12 @@ impl Row for HistoryRow {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Registration::from(&self.registration))
+        encode_value(&proto::Registration::from(&self.registration))
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let registration = registration(Some(open(value)?))?.ok_or_else(|| bad("registration", "missing"))?;
+        let registration =
+            registration(Some(decode_value(value)?))?.ok_or_else(|| invalid_field("registration", "missing"))?;
         let (head, _) = key.split_at_checked(8).ok_or_else(|| RowError::Key { key: key.to_vec() })?;
         let row = Self { component: component(head)?, registration };
         if Self::encode_key(row.key()) == key { Ok(row) } else { Err(RowError::Key { key: key.to_vec() }) }

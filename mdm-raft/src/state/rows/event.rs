@@ -3,9 +3,9 @@
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyWriter, one_u64},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
     model::{Event, EventPart, Severity},
@@ -25,7 +25,7 @@ impl Row for Event {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Event {
+        encode_value(&proto::Event {
             log_time_ms: self.at.get(),
             at_wall_ms: self.at_wall_ms,
             severity: match self.severity {
@@ -47,7 +47,7 @@ impl Row for Event {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Event = open(value)?;
+        let row: proto::Event = decode_value(value)?;
         Ok(Self {
             revision: Revision(one_u64(key)?),
             at: LogTime(row.log_time_ms),
@@ -56,7 +56,7 @@ impl Row for Event {
                 1 => Severity::Info,
                 2 => Severity::Warning,
                 3 => Severity::Critical,
-                other => return Err(bad("severity", other)),
+                other => return Err(invalid_field("severity", other)),
             },
             kind: row.kind,
             object: row.object,

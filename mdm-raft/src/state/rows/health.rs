@@ -3,21 +3,25 @@
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError,
     cluster::{component, component_key, kind_code, kind_of},
+    decode_value, encode_value, invalid_field,
     key::{KeyWriter, one_u64},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
-    model::{ClusterMetrics, Component, Health, HeartbeatLog, Heartbeats, Losses, NodeMetadata, Status, Unreached},
+    model::{
+        ClusterMetrics, Component, FailureHistory, Health, HeartbeatLog, Heartbeats, NodeMetadata, Status,
+        UnreachableServer,
+    },
     table::Table,
 };
 
-pub(super) fn losses_message(losses: &Losses) -> Vec<u64> {
+pub(super) fn failures_message(losses: &FailureHistory) -> Vec<u64> {
     losses.times().iter().map(|at| at.get()).collect()
 }
 
-pub(super) fn losses(row: Vec<u64>) -> Losses {
+pub(super) fn failures(row: Vec<u64>) -> FailureHistory {
     row.into_iter().map(LogTime).collect::<Vec<_>>().into()
 }
 
@@ -39,24 +43,24 @@ impl Row for Health {
             Status::Stale => 2,
             Status::Down => 3,
         };
-        seal(&proto::Health {
+        encode_value(&proto::Health {
             status,
             since_log_ms: self.since.get(),
             why: self.why.clone(),
             revision: self.revision.get(),
-            losses_log_ms: losses_message(&self.losses),
+            losses_log_ms: failures_message(&self.failures),
             clock_ahead_ms: self.clock_ahead_ms.unwrap_or(0),
-            unreached: self.unreached.iter().map(unreached_message).collect(),
+            unreached: self.unreachable.iter().map(unreachable_message).collect(),
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Health = open(value)?;
+        let row: proto::Health = decode_value(value)?;
         let status = match row.status {
             1 => Status::Active,
             2 => Status::Stale,
             3 => Status::Down,
-            other => return Err(bad("status", other)),
+            other => return Err(invalid_field("status", other)),
         };
         Ok(Self {
             component: component(key)?,
@@ -64,14 +68,14 @@ impl Row for Health {
             since: LogTime(row.since_log_ms),
             why: row.why,
             revision: Revision(row.revision),
-            losses: losses(row.losses_log_ms),
+            failures: failures(row.losses_log_ms),
             clock_ahead_ms: Some(row.clock_ahead_ms).filter(|ahead| *ahead != 0),
-            unreached: row.unreached.into_iter().map(unreached).collect(),
+            unreachable: row.unreached.into_iter().map(unreachable_server).collect(),
         })
     }
 }
 
-fn unreached_message(unreached: &Unreached) -> proto::Unreached {
+fn unreachable_message(unreached: &UnreachableServer) -> proto::Unreached {
     proto::Unreached {
         sds: unreached.sds.get(),
         since_log_ms: unreached.since.get(),
@@ -80,8 +84,8 @@ fn unreached_message(unreached: &Unreached) -> proto::Unreached {
     }
 }
 
-fn unreached(row: proto::Unreached) -> Unreached {
-    Unreached {
+fn unreachable_server(row: proto::Unreached) -> UnreachableServer {
+    UnreachableServer {
         sds: SdsId(row.sds),
         since: LogTime(row.since_log_ms),
         why: row.why,
@@ -102,7 +106,7 @@ impl Row for NodeMetadata {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::NodeMetadata {
+        encode_value(&proto::NodeMetadata {
             host_name: self.host_name.clone(),
             os: self.os.clone(),
             kernel: self.kernel.clone(),
@@ -114,7 +118,7 @@ impl Row for NodeMetadata {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::NodeMetadata = open(value)?;
+        let row: proto::NodeMetadata = decode_value(value)?;
         Ok(Self {
             component: component(key)?,
             host_name: row.host_name,
@@ -155,7 +159,7 @@ impl Row for HeartbeatLog {
             longest_gap_ms: sample.longest_gap_ms,
             silent_ms: sample.silent_ms,
         };
-        seal(&proto::HeartbeatLog {
+        encode_value(&proto::HeartbeatLog {
             log_time_ms: self.at.get(),
             at_wall_ms: self.at_wall_ms,
             samples: self.samples.iter().map(sample).collect(),
@@ -163,7 +167,7 @@ impl Row for HeartbeatLog {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::HeartbeatLog = open(value)?;
+        let row: proto::HeartbeatLog = decode_value(value)?;
         let sample = |sample: proto::HeartbeatSample| {
             Ok(Heartbeats {
                 component: Component { kind: kind_of(sample.kind)?, id: sample.id },
@@ -185,7 +189,7 @@ impl Row for ClusterMetrics {
     keyed_by_revision!(ClusterMetrics);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::ClusterMetrics {
+        encode_value(&proto::ClusterMetrics {
             log_time_ms: self.at.get(),
             at_wall_ms: self.at_wall_ms,
             values: self.values.clone(),
@@ -193,7 +197,7 @@ impl Row for ClusterMetrics {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::ClusterMetrics = open(value)?;
+        let row: proto::ClusterMetrics = decode_value(value)?;
         Ok(Self {
             revision: Revision(one_u64(key)?),
             at: LogTime(row.log_time_ms),

@@ -10,37 +10,37 @@ use pflex_proto::{
 use prost::Message as _;
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyReader, KeyWriter},
-    open, proto, seal,
+    proto,
     volume::volume_of,
 };
 
 use crate::state::{
     model::{
-        Calendar, CatalogPart, Cut, CutId, CutRequest, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick,
-        VolumeTree,
+        Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Calendar, CatalogPart, Minute, Policy,
+        PolicyId, ReportedTree, Tick, VolumeTree,
     },
     table::Table,
 };
 
 /// The first byte of a key gives the kind of row.
 const TREE: u8 = 1;
-const CUT: u8 = 2;
+const BARRIER: u8 = 2;
 const POLICY: u8 = 3;
-const KNOWN: u8 = 4;
+const REPORTED_TREE: u8 = 4;
 const CATALOG: u8 = 5;
 
 /// The kinds of row in the `snapshots` table.
 pub enum LayersRow {
     /// A [`VolumeTree`].
     Tree,
-    /// A [`Cut`].
-    Cut,
+    /// A [`Barrier`].
+    Barrier,
     /// A [`Policy`].
     Policy,
-    /// A [`KnownTree`].
-    Known,
+    /// A [`ReportedTree`].
+    ReportedTree,
     /// A [`CatalogPart`].
     Catalog,
 }
@@ -50,12 +50,12 @@ impl LayersRow {
     ///
     /// # Errors
     /// If this binary does not know the kind.
-    pub fn of(key: &[u8]) -> Result<Self, RowError> {
+    pub fn from_key(key: &[u8]) -> Result<Self, RowError> {
         match key.first() {
             Some(&TREE) => Ok(Self::Tree),
-            Some(&CUT) => Ok(Self::Cut),
+            Some(&BARRIER) => Ok(Self::Barrier),
             Some(&POLICY) => Ok(Self::Policy),
-            Some(&KNOWN) => Ok(Self::Known),
+            Some(&REPORTED_TREE) => Ok(Self::ReportedTree),
             Some(&CATALOG) => Ok(Self::Catalog),
             Some(_) | None => Err(RowError::Key { key: key.to_vec() }),
         }
@@ -82,19 +82,19 @@ impl Row for VolumeTree {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&self.to_message())
+        encode_value(&self.to_message())
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        tree_of(VtreeId(id_after(TREE, key)?), &open(value)?)
+        tree_of(VtreeId(id_after(TREE, key)?), &decode_value(value)?)
     }
 }
 
 fn tree_of(id: VtreeId, row: &pb::Tree) -> Result<VolumeTree, RowError> {
     if row.id != id.get() {
-        return Err(bad("tree id", row.id));
+        return Err(invalid_field("tree id", row.id));
     }
-    let layers = Tree::try_from(row).map_err(|why| bad("tree", why))?;
+    let layers = Tree::try_from(row).map_err(|why| invalid_field("tree", why))?;
     Ok(VolumeTree {
         id,
         pool: PoolId(row.pool_id),
@@ -104,7 +104,7 @@ fn tree_of(id: VtreeId, row: &pb::Tree) -> Result<VolumeTree, RowError> {
     })
 }
 
-impl Row for KnownTree {
+impl Row for ReportedTree {
     const TABLE: Table = Table::Snapshots;
     type Key = VtreeId;
 
@@ -113,19 +113,19 @@ impl Row for KnownTree {
     }
 
     fn encode_key(key: VtreeId) -> Vec<u8> {
-        KeyWriter::default().u8(KNOWN).u64(key.get()).done()
+        KeyWriter::default().u8(REPORTED_TREE).u64(key.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::KnownTree {
+        encode_value(&proto::KnownTree {
             tree: self.tree.to_message().encode_to_vec(),
             volumes: self.volumes.iter().map(|volume| (volume.id.get(), volume.into())).collect(),
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::KnownTree = open(value)?;
-        let tree = tree_of(VtreeId(id_after(KNOWN, key)?), &pb::Tree::decode(row.tree.as_slice())?)?;
+        let row: proto::KnownTree = decode_value(value)?;
+        let tree = tree_of(VtreeId(id_after(REPORTED_TREE, key)?), &pb::Tree::decode(row.tree.as_slice())?)?;
         let volumes = row.volumes.into_iter().map(|(id, volume)| volume_of(VolumeId(id), volume));
         Ok(Self { tree, volumes: volumes.collect::<Result<_, _>>()? })
     }
@@ -144,7 +144,7 @@ impl Row for CatalogPart {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::CatalogPart {
+        encode_value(&proto::CatalogPart {
             process: self.process.as_bytes().to_vec(),
             revision: self.revision.get(),
             at_log_ms: self.at.get(),
@@ -153,10 +153,10 @@ impl Row for CatalogPart {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::CatalogPart = open(value)?;
+        let row: proto::CatalogPart = decode_value(value)?;
         Ok(Self {
-            index: id_after(CATALOG, key)?.try_into().map_err(|why| bad("index", why))?,
-            process: ProcessId::from_slice(&row.process).map_err(|why| bad("process", why))?,
+            index: id_after(CATALOG, key)?.try_into().map_err(|why| invalid_field("index", why))?,
+            process: ProcessId::from_slice(&row.process).map_err(|why| invalid_field("process", why))?,
             revision: Revision(row.revision),
             at: LogTime(row.at_log_ms),
             bytes: row.bytes,
@@ -164,35 +164,37 @@ impl Row for CatalogPart {
     }
 }
 
-impl Row for Cut {
+impl Row for Barrier {
     const TABLE: Table = Table::Snapshots;
-    type Key = CutId;
+    type Key = BarrierId;
 
-    fn key(&self) -> CutId {
+    fn key(&self) -> BarrierId {
         self.id
     }
 
-    fn encode_key(key: CutId) -> Vec<u8> {
-        KeyWriter::default().u8(CUT).u64(key.0).done()
+    fn encode_key(key: BarrierId) -> Vec<u8> {
+        KeyWriter::default().u8(BARRIER).u64(key.0).done()
     }
 
     fn encode(&self) -> Vec<u8> {
-        let volume = |one: &CutVolume| proto::CutVolume {
+        let volume = |one: &BarrierVolume| proto::CutVolume {
             volume: one.volume.get(),
             from: one.from.get(),
             name: one.name.clone(),
         };
         let row = |purpose| proto::Cut { purpose, ..proto::Cut::default() };
         let purpose = match self.purpose {
-            Purpose::Snapshots => row(1),
-            Purpose::Clones => row(2),
-            Purpose::Move { last } => row(if last { 5 } else { 4 }),
-            Purpose::Tick(tick) => proto::Cut { tick: Some(tick_row(tick)), ..row(3) },
-            Purpose::Restore { snapshot } => proto::Cut { snapshot: snapshot.get(), ..row(20) },
-            Purpose::Shrink { size, discard_data } => proto::Cut { size_bytes: size.get(), discard_data, ..row(21) },
+            BarrierPurpose::Snapshots => row(1),
+            BarrierPurpose::Clones => row(2),
+            BarrierPurpose::Move { last } => row(if last { 5 } else { 4 }),
+            BarrierPurpose::Tick(tick) => proto::Cut { tick: Some(tick_row(tick)), ..row(3) },
+            BarrierPurpose::Restore { snapshot } => proto::Cut { snapshot: snapshot.get(), ..row(20) },
+            BarrierPurpose::Shrink { size, discard_data } => {
+                proto::Cut { size_bytes: size.get(), discard_data, ..row(21) }
+            }
         };
         let (client, sequence) = self.request.by.unwrap_or_default();
-        seal(&proto::Cut {
+        encode_value(&proto::Cut {
             client: client.get(),
             sequence: sequence.get(),
             writable: self.request.writable,
@@ -207,21 +209,24 @@ impl Row for Cut {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Cut = open(value)?;
-        let volume =
-            |one: proto::CutVolume| CutVolume { volume: VolumeId(one.volume), from: LayerId(one.from), name: one.name };
+        let row: proto::Cut = decode_value(value)?;
+        let volume = |one: proto::CutVolume| BarrierVolume {
+            volume: VolumeId(one.volume),
+            from: LayerId(one.from),
+            name: one.name,
+        };
         Ok(Self {
-            id: CutId(id_after(CUT, key)?),
+            id: BarrierId(id_after(BARRIER, key)?),
             purpose: match (row.purpose, row.tick) {
-                (1, _) => Purpose::Snapshots,
-                (2, _) => Purpose::Clones,
-                (4 | 5, _) => Purpose::Move { last: row.purpose == 5 },
-                (3, Some(tick)) => Purpose::Tick(tick_of(tick)),
-                (20, _) => Purpose::Restore { snapshot: VolumeId(row.snapshot) },
-                (21, _) => Purpose::Shrink { size: ByteCount(row.size_bytes), discard_data: row.discard_data },
-                (other, _) => return Err(bad("snapshot barrier purpose", other)),
+                (1, _) => BarrierPurpose::Snapshots,
+                (2, _) => BarrierPurpose::Clones,
+                (4 | 5, _) => BarrierPurpose::Move { last: row.purpose == 5 },
+                (3, Some(tick)) => BarrierPurpose::Tick(tick_of(tick)),
+                (20, _) => BarrierPurpose::Restore { snapshot: VolumeId(row.snapshot) },
+                (21, _) => BarrierPurpose::Shrink { size: ByteCount(row.size_bytes), discard_data: row.discard_data },
+                (other, _) => return Err(invalid_field("snapshot barrier purpose", other)),
             },
-            request: CutRequest {
+            request: BarrierRequest {
                 by: (row.client != 0).then_some((ClientId(row.client), ClientSequence(row.sequence))),
                 writable: row.writable,
                 protect_for_ms: row.protect_for_ms,
@@ -262,18 +267,24 @@ impl Row for Policy {
             weekdays: weekdays.into(),
             time_zone,
         });
-        seal(&proto::Policy { name, every_minutes: self.every_minutes, keep, last_minute: self.last.0, calendar })
+        encode_value(&proto::Policy {
+            name,
+            every_minutes: self.every_minutes,
+            keep,
+            last_minute: self.last.0,
+            calendar,
+        })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Policy = open(value)?;
+        let row: proto::Policy = decode_value(value)?;
         if row.every_minutes == 0 || row.keep.is_empty() {
-            return Err(bad("policy", "without an interval or a level"));
+            return Err(invalid_field("policy", "without an interval or a level"));
         }
         let (id, last) = (PolicyId(id_after(POLICY, key)?), Minute(row.last_minute));
         let calendar = |proto::Calendar { at_minute, weekdays, time_zone }| match u8::try_from(weekdays) {
             Ok(weekdays @ 1..=0x7f) => Ok(Calendar { at_minute, weekdays, time_zone }),
-            Ok(_) | Err(_) => Err(bad("weekdays of a schedule", weekdays)),
+            Ok(_) | Err(_) => Err(invalid_field("weekdays of a schedule", weekdays)),
         };
         let calendar = row.calendar.map(calendar).transpose()?;
         Ok(Self { id, name: row.name, every_minutes: row.every_minutes, keep: row.keep, last, calendar })
@@ -285,39 +296,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trees_and_cuts_come_back_and_are_told_apart() {
+    fn trees_and_barriers_round_trip_and_are_distinguished() {
         let mut layers = Tree::new();
-        layers.grow(LayerId(0)).expect("there is room");
+        layers.add_layer(LayerId(0)).expect("there is room");
         let tree = VolumeTree { id: VtreeId(5), pool: PoolId(2), changed: Revision(7), layers, moving: None };
-        let one = CutVolume { volume: VolumeId(5), from: LayerId(0), name: "v@a".into() };
-        let cut = Cut {
-            id: CutId(5),
-            purpose: Purpose::Clones,
-            request: CutRequest { by: Some((ClientId(4), ClientSequence(6))), writable: true, protect_for_ms: 8 },
+        let one = BarrierVolume { volume: VolumeId(5), from: LayerId(0), name: "v@a".into() };
+        let barrier = Barrier {
+            id: BarrierId(5),
+            purpose: BarrierPurpose::Clones,
+            request: BarrierRequest { by: Some((ClientId(4), ClientSequence(6))), writable: true, protect_for_ms: 8 },
             attempt: 3,
             since: Revision(7),
             void: Some("pg 1.2 has another primary".into()),
             begun: LogTime(9),
             volumes: vec![one],
         };
-        let (tree_key, cut_key) = (VolumeTree::encode_key(tree.id), Cut::encode_key(cut.id));
+        let (tree_key, cut_key) = (VolumeTree::encode_key(tree.id), Barrier::encode_key(barrier.id));
         assert!(matches!(
-            (LayersRow::of(&tree_key), LayersRow::of(&cut_key)),
-            (Ok(LayersRow::Tree), Ok(LayersRow::Cut))
+            (LayersRow::from_key(&tree_key), LayersRow::from_key(&cut_key)),
+            (Ok(LayersRow::Tree), Ok(LayersRow::Barrier))
         ));
         assert_eq!(VolumeTree::decode(&tree_key, &tree.encode()).expect("it is one"), tree);
-        assert_eq!(Cut::decode(&cut_key, &cut.encode()).expect("it is one"), cut);
+        assert_eq!(Barrier::decode(&cut_key, &barrier.encode()).expect("it is one"), barrier);
         let tick = Tick { policy: PolicyId(8), minute: Minute(15) };
-        let shrink = Purpose::Shrink { size: ByteCount(4096), discard_data: true };
+        let shrink = BarrierPurpose::Shrink { size: ByteCount(4096), discard_data: true };
         for purpose in [
-            Purpose::Snapshots,
-            Purpose::Tick(tick),
-            Purpose::Restore { snapshot: VolumeId(9) },
+            BarrierPurpose::Snapshots,
+            BarrierPurpose::Tick(tick),
+            BarrierPurpose::Restore { snapshot: VolumeId(9) },
             shrink,
-            Purpose::Move { last: true },
+            BarrierPurpose::Move { last: true },
         ] {
-            let plain = Cut { void: None, purpose, ..cut.clone() };
-            assert_eq!(Cut::decode(&cut_key, &plain.encode()).expect("it is one"), plain);
+            let plain = Barrier { void: None, purpose, ..barrier.clone() };
+            assert_eq!(Barrier::decode(&cut_key, &plain.encode()).expect("it is one"), plain);
         }
         let calendar = Some(Calendar::parse("02:30", "sun", "Europe/Berlin").unwrap());
         let policy = Policy {
@@ -329,15 +340,16 @@ mod tests {
             calendar,
         };
         let policy_key = Policy::encode_key(policy.id);
-        assert!(matches!(LayersRow::of(&policy_key), Ok(LayersRow::Policy)));
+        assert!(matches!(LayersRow::from_key(&policy_key), Ok(LayersRow::Policy)));
         assert_eq!(Policy::decode(&policy_key, &policy.encode()).expect("it is one"), policy);
 
         assert!(
-            VolumeTree::decode(&cut_key, &tree.encode()).is_err() && Cut::decode(&tree_key, &cut.encode()).is_err()
+            VolumeTree::decode(&cut_key, &tree.encode()).is_err()
+                && Barrier::decode(&tree_key, &barrier.encode()).is_err()
         );
         assert!(VolumeTree::decode(&VolumeTree::encode_key(VtreeId(6)), &tree.encode()).is_err(), "of another tree");
         for key in [&[][..], &[0; 16], &[6, 0, 0, 0, 0, 0, 0, 0, 1]] {
-            assert!(LayersRow::of(key).is_err(), "{key:?}");
+            assert!(LayersRow::from_key(key).is_err(), "{key:?}");
         }
     }
 }

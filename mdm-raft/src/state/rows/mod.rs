@@ -76,21 +76,21 @@ pub enum RowError {
     },
 }
 
-fn seal(message: &impl Message) -> Vec<u8> {
+fn encode_value(message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + message.encoded_len());
     bytes.push(FORMAT);
     message.encode_raw(&mut bytes);
     bytes
 }
 
-fn open<M: Message + Default>(value: &[u8]) -> Result<M, RowError> {
+fn decode_value<M: Message + Default>(value: &[u8]) -> Result<M, RowError> {
     match value.split_first() {
         Some((&FORMAT, body)) => Ok(M::decode(body)?),
         found => Err(RowError::Format { found: found.map(|(byte, _)| *byte) }),
     }
 }
 
-fn bad(field: &'static str, value: impl std::fmt::Display) -> RowError {
+fn invalid_field(field: &'static str, value: impl std::fmt::Display) -> RowError {
     RowError::Field { field, value: value.to_string() }
 }
 

@@ -3,9 +3,9 @@
 use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId, Revision, SdsId, VolatilityId};
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyWriter, two_u32},
-    open, optional, proto, seal,
+    optional, proto,
 };
 use crate::state::{
     model::{Pg, ServingSet},
@@ -33,7 +33,7 @@ impl Row for Pg {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Pg {
+        encode_value(&proto::Pg {
             replicas: self.replicas.iter().map(|device| device.get()).collect(),
             epoch: self.config.epoch.get(),
             primary: self.config.primary.map_or(0, DeviceId::get),
@@ -43,15 +43,18 @@ impl Row for Pg {
             forced: self.forced,
             leaving: self.leaving.map_or(0, DeviceId::get),
             holders: self.holders.iter().map(member_row).collect(),
-            forgot: self.forgot.iter().map(|device| device.get()).collect(),
+            forgot: self.lost_unflushed.iter().map(|device| device.get()).collect(),
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let (pool, index) = two_u32(key)?;
-        let row: proto::Pg = open(value)?;
+        let row: proto::Pg = decode_value(value)?;
         if row.in_sync.is_empty() || row.epoch == 0 {
-            return Err(bad("pg configuration", format_args!("epoch {} of {} members", row.epoch, row.in_sync.len())));
+            return Err(invalid_field(
+                "pg configuration",
+                format_args!("epoch {} of {} members", row.epoch, row.in_sync.len()),
+            ));
         }
         Ok(Self {
             id: PgId { pool: PoolId(pool), index: PgIndex(index) },
@@ -66,7 +69,7 @@ impl Row for Pg {
             forced: row.forced,
             leaving: optional(row.leaving),
             holders: row.holders.iter().map(member).collect(),
-            forgot: row.forgot.into_iter().map(DeviceId).collect(),
+            lost_unflushed: row.forgot.into_iter().map(DeviceId).collect(),
         })
     }
 }

@@ -6,9 +6,9 @@
 use pflex_proto::pb::EntityKind;
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyReader, KeyWriter},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
     model::{Entity, Properties},
@@ -35,15 +35,15 @@ impl Row for Properties {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Properties { labels: self.labels.clone(), read_only: self.read_only })
+        encode_value(&proto::Properties { labels: self.labels.clone(), read_only: self.read_only })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let proto::Properties { labels, read_only } = open(value)?;
+        let proto::Properties { labels, read_only } = decode_value(value)?;
         let mut reader = KeyReader::new(key);
         let (_prefix, kind, id) = (reader.u8()?, reader.u8()?, reader.u64()?);
         reader.end()?;
-        let kind = EntityKind::try_from(i32::from(kind)).map_err(|_| bad("kind", kind))?;
+        let kind = EntityKind::try_from(i32::from(kind)).map_err(|_| invalid_field("kind", kind))?;
         Ok(Self { of: Entity { kind, id }, labels, read_only })
     }
 }

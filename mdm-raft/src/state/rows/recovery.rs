@@ -3,18 +3,18 @@
 use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, PgId, PgIndex, PoolId, VolatilityId};
 
 use super::{
-    Row, RowError,
+    Row, RowError, decode_value, encode_value,
     key::{KeyWriter, two_u32},
-    open, optional,
+    optional,
     pg::{member, member_row},
-    proto, seal,
+    proto,
 };
 use crate::state::{
-    model::{GroupReports, KnownConfig},
+    model::{KnownConfig, PgReports},
     table::Table,
 };
 
-impl Row for GroupReports {
+impl Row for PgReports {
     const TABLE: Table = Table::GroupReports;
     type Key = PgId;
 
@@ -27,7 +27,7 @@ impl Row for GroupReports {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::GroupReports {
+        encode_value(&proto::GroupReports {
             base: self.base.as_ref().map(known_row),
             by: self.by.iter().map(|(device, known)| (device.get(), known_row(known))).collect(),
         })
@@ -35,7 +35,7 @@ impl Row for GroupReports {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let (pool, index) = two_u32(key)?;
-        let row: proto::GroupReports = open(value)?;
+        let row: proto::GroupReports = decode_value(value)?;
         Ok(Self {
             pg: PgId { pool: PoolId(pool), index: PgIndex(index) },
             base: row.base.as_ref().map(known),

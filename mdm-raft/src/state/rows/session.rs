@@ -4,14 +4,14 @@ use pflex_proto::ids::{ClientId, ClientSequence, LogTime};
 use prost::Message as _;
 
 use super::{
-    Row, RowError,
+    Row, RowError, decode_value, encode_value,
     key::{KeyReader, KeyWriter, one_u64},
-    open, proto, seal,
+    proto,
 };
 use crate::{
     command::Outcome,
     state::{
-        model::{KeptOutcome, Session, UserId},
+        model::{Session, StoredOutcome, UserId},
         table::Table,
     },
 };
@@ -29,29 +29,29 @@ impl Row for Session {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Session {
+        encode_value(&proto::Session {
             name: self.name.clone(),
             last_seen_log_ms: self.last_seen.get(),
             low_water: self.low_water.get(),
-            kept: self.kept,
+            kept: self.stored_weight,
             user: self.user.map_or(0, |user| user.0),
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Session = open(value)?;
+        let row: proto::Session = decode_value(value)?;
         Ok(Self {
             client: ClientId(one_u64(key)?),
             name: row.name,
             last_seen: LogTime(row.last_seen_log_ms),
             low_water: ClientSequence(row.low_water),
-            kept: row.kept,
+            stored_weight: row.kept,
             user: Some(UserId(row.user)).filter(|user| user.0 != 0),
         })
     }
 }
 
-impl Row for KeptOutcome {
+impl Row for StoredOutcome {
     const TABLE: Table = Table::SessionOutcomes;
     type Key = (ClientId, ClientSequence);
 
@@ -64,14 +64,14 @@ impl Row for KeptOutcome {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::KeptOutcome { fingerprint: self.fingerprint, outcome: self.outcome.encode_to_vec() })
+        encode_value(&proto::KeptOutcome { fingerprint: self.fingerprint, outcome: self.outcome.encode_to_vec() })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let mut reader = KeyReader::new(key);
         let (client, sequence) = (ClientId(reader.u64()?), ClientSequence(reader.u64()?));
         reader.end()?;
-        let row: proto::KeptOutcome = open(value)?;
+        let row: proto::KeptOutcome = decode_value(value)?;
         Ok(Self { client, sequence, fingerprint: row.fingerprint, outcome: Outcome::decode(row.outcome.as_slice())? })
     }
 }

@@ -9,10 +9,11 @@ use pflex_proto::{
 };
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError,
     cluster::link,
+    decode_value, encode_value, invalid_field,
     key::{KeyWriter, one_u64},
-    open, proto, seal,
+    proto,
     volume::{access_code, access_of, mode_code, mode_of},
 };
 use crate::state::{
@@ -33,7 +34,7 @@ impl Row for IoToken {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::IoToken {
+        encode_value(&proto::IoToken {
             key: self.key.get(),
             sdc: self.sdc.get(),
             volume: self.volume.get(),
@@ -57,12 +58,12 @@ impl Row for IoToken {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::IoToken = open(value)?;
+        let row: proto::IoToken = decode_value(value)?;
         Ok(Self {
             id: TokenId(one_u64(key)?),
             key: KeyId(row.key),
             sdc: SdcId(row.sdc),
-            process: ProcessId::from_slice(&row.process).map_err(|why| bad("process id", why))?,
+            process: ProcessId::from_slice(&row.process).map_err(|why| invalid_field("process id", why))?,
             volume: VolumeId(row.volume),
             access: access_of(row.access)?,
             to: ByteOffset(row.to_bytes),

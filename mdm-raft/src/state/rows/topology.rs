@@ -9,16 +9,17 @@ use pflex_proto::{
 };
 
 use super::{
-    Row, RowError, bad,
-    health::{losses, losses_message},
+    Row, RowError, decode_value, encode_value,
+    health::{failures, failures_message},
+    invalid_field,
     key::{KeyWriter, one_u32},
-    open, optional, proto, seal,
+    optional, proto,
     work::{moment, moment_row},
 };
 use crate::state::{
     model::{
-        Addresses, Device, DeviceFaults, DeviceRefusal, Domain, FaultSet, Filling, Freeze, Fullness, NoPlace, NoRoom,
-        Pool, PoolScrub, Registration, ScrubFound, Sdc, Sds, WritePolicy,
+        Addresses, Device, DeviceFaults, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning,
+        OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, WritePolicy,
     },
     table::Table,
 };
@@ -43,11 +44,11 @@ impl Row for Domain {
     keyed_by_u32!(ProtectionDomains, DomainId);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Domain { name: self.name.clone() })
+        encode_value(&proto::Domain { name: self.name.clone() })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Domain = open(value)?;
+        let row: proto::Domain = decode_value(value)?;
         Ok(Self { id: DomainId(one_u32(key)?), name: row.name })
     }
 }
@@ -56,11 +57,11 @@ impl Row for FaultSet {
     keyed_by_u32!(FaultSets, FaultSetId);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::FaultSet { domain: self.domain.get(), name: self.name.clone() })
+        encode_value(&proto::FaultSet { domain: self.domain.get(), name: self.name.clone() })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::FaultSet = open(value)?;
+        let row: proto::FaultSet = decode_value(value)?;
         Ok(Self { id: FaultSetId(one_u32(key)?), domain: DomainId(row.domain), name: row.name })
     }
 }
@@ -69,7 +70,7 @@ impl Row for Pool {
     keyed_by_u32!(StoragePools, PoolId);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Pool {
+        encode_value(&proto::Pool {
             domain: self.domain.get(),
             name: self.name.clone(),
             copies: self.copies,
@@ -83,31 +84,31 @@ impl Row for Pool {
             // The default policy is not stored, so a new default applies to all pools that never set one.
             rebuild: Some(self.rebuild).filter(|policy| *policy != RebuildPolicy::default()).map(policy_row),
             scrub: self.scrub.map(scrub_row),
-            left_alone: self.left_alone,
-            filling: self.filling.map(|filling| proto::Filling {
+            left_alone: self.rebalance_cancelled,
+            filling: self.fullness.map(|filling| proto::Filling {
                 stage: filling.stage as u32,
                 percent: filling.percent,
                 device: filling.device.get(),
                 writable: filling.writable.get(),
             }),
-            no_place: self.no_place.map_or(0, |no_place| no_place as u32),
-            first_pg_count: if self.has_doubled() { self.first_pg_count } else { 0 },
+            no_place: self.placement_problem.map_or(0, |no_place| no_place as u32),
+            first_pg_count: if self.is_split() { self.first_pg_count } else { 0 },
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Pool = open(value)?;
+        let row: proto::Pool = decode_value(value)?;
         let write_policy = match row.write_policy {
             1 => WritePolicy::Sync,
             2 => WritePolicy::Writeback,
-            other => return Err(bad("write policy", other)),
+            other => return Err(invalid_field("write policy", other)),
         };
         if !row.pg_count.is_power_of_two() {
-            return Err(bad("pg count", row.pg_count));
+            return Err(invalid_field("pg count", row.pg_count));
         }
         let first_pg_count = if row.first_pg_count == 0 { row.pg_count } else { row.first_pg_count };
         if !first_pg_count.is_power_of_two() || first_pg_count > row.pg_count {
-            return Err(bad("first pg count", first_pg_count));
+            return Err(invalid_field("first pg count", first_pg_count));
         }
         Ok(Self {
             id: PoolId(one_u32(key)?),
@@ -125,22 +126,22 @@ impl Row for Pool {
                 .collect(),
             rebuild: row.rebuild.map(policy).transpose()?.unwrap_or_default(),
             scrub: row.scrub.map(scrub),
-            left_alone: row.left_alone,
-            filling: row.filling.and_then(|row| {
-                Some(Filling {
-                    stage: Fullness::of(row.stage)?,
+            rebalance_cancelled: row.left_alone,
+            fullness: row.filling.and_then(|row| {
+                Some(FullnessWarning {
+                    stage: Fullness::from_code(row.stage)?,
                     percent: row.percent,
                     device: DeviceId(row.device),
                     writable: ByteCount(row.writable),
                 })
             }),
-            no_place: NoPlace::of(row.no_place),
+            placement_problem: PlacementProblem::from_code(row.no_place),
         })
     }
 }
 
 fn scrub_row(scrub: PoolScrub) -> proto::PoolScrub {
-    let ScrubFound { chunks, bad_blocks, mismatches, unreadable_chunks } = scrub.found;
+    let ScrubFindings { chunks, bad_blocks, mismatches, unreadable_chunks } = scrub.found;
     proto::PoolScrub {
         pass: scrub.pass,
         started: Some(moment_row(scrub.started)),
@@ -158,7 +159,7 @@ fn scrub(row: proto::PoolScrub) -> PoolScrub {
         pass,
         started: moment(started.unwrap_or_default()),
         ended: ended.map(moment),
-        found: ScrubFound { chunks, bad_blocks, mismatches, unreadable_chunks },
+        found: ScrubFindings { chunks, bad_blocks, mismatches, unreadable_chunks },
     }
 }
 
@@ -169,7 +170,7 @@ const fn faults_row(faults: DeviceFaults) -> proto::DeviceFaults {
         unreadable_blocks: faults.unreadable_blocks,
         scrub_bad_blocks: faults.scrub_bad_blocks,
         scrub_mismatches: faults.scrub_mismatches,
-        noted_log_ms: faults.noted.get(),
+        noted_log_ms: faults.recorded_at.get(),
     }
 }
 
@@ -180,7 +181,7 @@ const fn faults(row: proto::DeviceFaults) -> DeviceFaults {
         unreadable_blocks: row.unreadable_blocks,
         scrub_bad_blocks: row.scrub_bad_blocks,
         scrub_mismatches: row.scrub_mismatches,
-        noted: LogTime(row.noted_log_ms),
+        recorded_at: LogTime(row.noted_log_ms),
     }
 }
 
@@ -203,8 +204,8 @@ impl From<&Registration> for proto::Registration {
             at_wall_ms: registration.at_wall_ms,
             count: registration.count,
             host_name: registration.host_name.clone(),
-            follows_doubling: registration.follows_doubling,
-            follows_layers: registration.follows_layers,
+            follows_doubling: registration.supports_pg_split,
+            follows_layers: registration.supports_layers,
         }
     }
 }
@@ -212,7 +213,7 @@ impl From<&Registration> for proto::Registration {
 pub(super) fn registration(row: Option<proto::Registration>) -> Result<Option<Registration>, RowError> {
     let Some(row) = row else { return Ok(None) };
     Ok(Some(Registration {
-        process: ProcessId::from_slice(&row.process).map_err(|why| bad("process id", why))?,
+        process: ProcessId::from_slice(&row.process).map_err(|why| invalid_field("process id", why))?,
         addresses: Addresses {
             data: row.data,
             control: row.control,
@@ -225,8 +226,8 @@ pub(super) fn registration(row: Option<proto::Registration>) -> Result<Option<Re
         at_wall_ms: row.at_wall_ms,
         count: row.count,
         host_name: row.host_name,
-        follows_doubling: row.follows_doubling,
-        follows_layers: row.follows_layers,
+        supports_pg_split: row.follows_doubling,
+        supports_layers: row.follows_layers,
     }))
 }
 
@@ -237,7 +238,7 @@ fn policy_row(policy: RebuildPolicy) -> proto::RebuildPolicy {
 
 fn policy(row: proto::RebuildPolicy) -> Result<RebuildPolicy, RowError> {
     let proto::RebuildPolicy { mode, bytes_per_second, concurrency, paused, spare_percent } = row;
-    let mode = RebuildMode::from_number(mode).ok_or_else(|| bad("rebuild mode", mode))?;
+    let mode = RebuildMode::from_number(mode).ok_or_else(|| invalid_field("rebuild mode", mode))?;
     Ok(RebuildPolicy { mode, bytes_per_second, concurrency, paused, spare_percent })
 }
 
@@ -245,7 +246,7 @@ impl Row for Sds {
     keyed_by_u32!(SdsNodes, SdsId);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Sds {
+        encode_value(&proto::Sds {
             name: self.name.clone(),
             domain: self.domain.get(),
             fault_set: self.fault_set.map_or(0, FaultSetId::get),
@@ -260,7 +261,7 @@ impl Row for Sds {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Sds = open(value)?;
+        let row: proto::Sds = decode_value(value)?;
         Ok(Self {
             id: SdsId(one_u32(key)?),
             name: row.name,
@@ -281,7 +282,7 @@ impl Row for Device {
     keyed_by_u32!(Devices, DeviceId);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Device {
+        encode_value(&proto::Device {
             uuid: self.uuid.as_bytes().to_vec(),
             sds: self.sds.get(),
             pool: self.pool.map_or(0, PoolId::get),
@@ -289,60 +290,62 @@ impl Row for Device {
             capacity_bytes: self.capacity.get(),
             path: self.path.clone(),
             alive: self.alive,
-            losses_log_ms: losses_message(&self.losses),
+            losses_log_ms: failures_message(&self.failures),
             awaited: self.awaited,
             reported_by: self.reported_by.map(|process| process.as_bytes().to_vec()).unwrap_or_default(),
-            lost_at_log_ms: self.lost_at.map(LogTime::get),
+            lost_at_log_ms: self.down_since.map(LogTime::get),
             slow: self.slow.clone().unwrap_or_default(),
             faults: self.faults.map(faults_row),
             draining: self.draining.map(moment_row),
-            lent: self.lent,
-            owed: self.owed,
+            lent: self.drain_is_temporary,
+            owed: self.needs_refill,
             journal_groups: self.journal_groups,
             no_room: self
-                .no_room
+                .out_of_space
                 .map(|no_room| proto::NoRoom { until_log_ms: no_room.until.get(), pause_ms: no_room.pause_ms }),
             refused: self.refused.clone().map(|refused| proto::DeviceRefusal {
                 why: refused.why,
-                given_up: refused.given_up,
-                emptied: refused.emptied,
+                given_up: refused.discard_approved,
+                emptied: refused.reinit_allowed,
                 incomplete: refused.incomplete,
-                as_it_is: refused.as_it_is,
+                as_it_is: refused.use_older_files,
             }),
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Device = open(value)?;
+        let row: proto::Device = decode_value(value)?;
         Ok(Self {
             id: DeviceId(one_u32(key)?),
-            uuid: DeviceUuid::from_slice(&row.uuid).map_err(|why| bad("device uuid", why))?,
+            uuid: DeviceUuid::from_slice(&row.uuid).map_err(|why| invalid_field("device uuid", why))?,
             sds: SdsId(row.sds),
             pool: optional(row.pool),
             incarnation: Incarnation(row.incarnation),
             capacity: ByteCount(row.capacity_bytes),
             path: row.path,
             alive: row.alive,
-            losses: losses(row.losses_log_ms),
+            failures: failures(row.losses_log_ms),
             awaited: row.awaited,
             reported_by: match row.reported_by.as_slice() {
                 [] => None,
-                bytes => Some(ProcessId::from_slice(bytes).map_err(|why| bad("process id", why))?),
+                bytes => Some(ProcessId::from_slice(bytes).map_err(|why| invalid_field("process id", why))?),
             },
-            lost_at: row.lost_at_log_ms.map(LogTime),
+            down_since: row.lost_at_log_ms.map(LogTime),
             slow: Some(row.slow).filter(|why| !why.is_empty()),
             faults: row.faults.map(faults),
             draining: row.draining.map(moment),
-            lent: row.lent,
-            owed: row.owed,
+            drain_is_temporary: row.lent,
+            needs_refill: row.owed,
             journal_groups: row.journal_groups,
-            no_room: row.no_room.map(|row| NoRoom { until: LogTime(row.until_log_ms), pause_ms: row.pause_ms }),
+            out_of_space: row
+                .no_room
+                .map(|row| OutOfSpaceBackoff { until: LogTime(row.until_log_ms), pause_ms: row.pause_ms }),
             refused: row.refused.map(|row| DeviceRefusal {
                 why: row.why,
-                given_up: row.given_up,
-                emptied: row.emptied,
+                discard_approved: row.given_up,
+                reinit_allowed: row.emptied,
                 incomplete: row.incomplete,
-                as_it_is: row.as_it_is,
+                use_older_files: row.as_it_is,
             }),
         })
     }
@@ -352,7 +355,7 @@ impl Row for Sdc {
     keyed_by_u32!(SdcClients, SdcId);
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Sdc {
+        encode_value(&proto::Sdc {
             name: self.name.clone(),
             registration: self.registration.as_ref().map(Into::into),
             approved: self.approved,
@@ -361,7 +364,7 @@ impl Row for Sdc {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Sdc = open(value)?;
+        let row: proto::Sdc = decode_value(value)?;
         Ok(Self {
             id: SdcId(one_u32(key)?),
             name: row.name,

@@ -3,9 +3,9 @@
 use pflex_proto::{ids::LogTime, roles::Role};
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyWriter, one_u64},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
     model::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId},
@@ -13,11 +13,11 @@ use crate::state::{
 };
 
 fn role(code: u32) -> Result<Role, RowError> {
-    Role::of(code).ok_or_else(|| bad("role", code))
+    Role::from_code(code).ok_or_else(|| invalid_field("role", code))
 }
 
 fn hash(bytes: &[u8]) -> Result<TokenHash, RowError> {
-    bytes.try_into().map(TokenHash).map_err(|_| bad("hash", format_args!("{} bytes long", bytes.len())))
+    bytes.try_into().map(TokenHash).map_err(|_| invalid_field("hash", format_args!("{} bytes long", bytes.len())))
 }
 
 impl Row for User {
@@ -33,7 +33,7 @@ impl Row for User {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::User {
+        encode_value(&proto::User {
             name: self.name.clone(),
             role: self.role.code(),
             disabled: self.disabled,
@@ -43,7 +43,7 @@ impl Row for User {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::User = open(value)?;
+        let row: proto::User = decode_value(value)?;
         Ok(Self {
             id: UserId(one_u64(key)?),
             name: row.name,
@@ -68,11 +68,11 @@ impl Row for Password {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Password { hash: self.hash.clone() })
+        encode_value(&proto::Password { hash: self.hash.clone() })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Password = open(value)?;
+        let row: proto::Password = decode_value(value)?;
         Ok(Self { user: UserId(one_u64(key)?), hash: row.hash })
     }
 }
@@ -98,18 +98,18 @@ impl Row for Credential {
             CredentialKind::Key { name, role } => (None, Some(proto::Key { name: name.clone(), role: role.code() })),
             CredentialKind::Code => (None, None),
         };
-        seal(&proto::Credential {
+        encode_value(&proto::Credential {
             user: self.user.map_or(0, |user| user.0),
             hash: self.hash.0.to_vec(),
             until_log_ms: self.until.map_or(0, LogTime::get),
-            made_at_ms: self.made_at_ms,
+            made_at_ms: self.created_at_ms,
             login,
             key,
         })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let row: proto::Credential = open(value)?;
+        let row: proto::Credential = decode_value(value)?;
         let kind = match (row.login, row.key) {
             (Some(login), None) => CredentialKind::Login {
                 refresh: hash(&login.refresh_hash)?,
@@ -118,14 +118,14 @@ impl Row for Credential {
             },
             (None, Some(key)) => CredentialKind::Key { name: key.name, role: role(key.role)? },
             (None, None) => CredentialKind::Code,
-            (Some(_), Some(_)) => return Err(bad("credential", "a login and a key")),
+            (Some(_), Some(_)) => return Err(invalid_field("credential", "a login and a key")),
         };
         Ok(Self {
             id: CredentialId(one_u64(key)?),
             user: Some(UserId(row.user)).filter(|user| user.0 != 0),
             hash: hash(&row.hash)?,
             until: Some(LogTime(row.until_log_ms)).filter(|until| until.get() != 0),
-            made_at_ms: row.made_at_ms,
+            created_at_ms: row.made_at_ms,
             kind,
         })
     }

@@ -3,13 +3,13 @@
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyReader, KeyWriter, one_u64},
     layers::{tick_of, tick_row},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
-    model::{Access, CutId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},
+    model::{Access, BarrierId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},
     table::Table,
 };
 
@@ -24,7 +24,7 @@ pub(super) fn mode_of(code: u32) -> Result<TokenMode, RowError> {
     match code {
         1 => Ok(TokenMode::Lease),
         2 => Ok(TokenMode::PerIo),
-        other => Err(bad("token mode", other)),
+        other => Err(invalid_field("token mode", other)),
     }
 }
 
@@ -39,7 +39,7 @@ pub(super) fn access_of(code: u32) -> Result<Access, RowError> {
     match code {
         1 => Ok(Access::ReadOnly),
         2 => Ok(Access::ReadWrite),
-        other => Err(bad("access", other)),
+        other => Err(invalid_field("access", other)),
     }
 }
 
@@ -56,7 +56,7 @@ fn data_of(code: u32) -> Result<VolumeData, RowError> {
         0 => Ok(VolumeData::Presumed),
         1 => Ok(VolumeData::Sought),
         2 => Ok(VolumeData::Missing),
-        other => Err(bad("data of a volume", other)),
+        other => Err(invalid_field("data of a volume", other)),
     }
 }
 
@@ -73,11 +73,11 @@ impl Row for Volume {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Volume::from(self))
+        encode_value(&proto::Volume::from(self))
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        volume_of(VolumeId(one_u64(key)?), open(value)?)
+        volume_of(VolumeId(one_u64(key)?), decode_value(value)?)
     }
 }
 
@@ -97,9 +97,9 @@ impl From<&Volume> for proto::Volume {
             // Omitted for a volume with one layer, so that its row keeps the format of earlier releases.
             head: (volume.head != volume.layer).then_some(volume.head.get()),
             frozen: volume.frozen,
-            of: volume.of.map_or(0, VolumeId::get),
-            cut: volume.cut.map_or(0, |cut| cut.0),
-            taken: volume.taken.map_or(0, |cut| cut.0),
+            of: volume.snapshot_of.map_or(0, VolumeId::get),
+            cut: volume.barrier.map_or(0, |barrier| barrier.0),
+            taken: volume.created_by_barrier.map_or(0, |barrier| barrier.0),
             policy: volume.policy.map_or(0, |policy| policy.0),
             tick: volume.tick.map(tick_row),
             protected: volume.protected.map(|protected| proto::Protection {
@@ -125,9 +125,9 @@ pub(super) fn volume_of(id: VolumeId, row: proto::Volume) -> Result<Volume, RowE
         wrapped_key: row.wrapped_key,
         head: LayerId(row.head.unwrap_or(row.layer)),
         frozen: row.frozen,
-        of: (row.of != 0).then_some(VolumeId(row.of)),
-        cut: (row.cut != 0).then_some(CutId(row.cut)),
-        taken: (row.taken != 0).then_some(CutId(row.taken)),
+        snapshot_of: (row.of != 0).then_some(VolumeId(row.of)),
+        barrier: (row.cut != 0).then_some(BarrierId(row.cut)),
+        created_by_barrier: (row.taken != 0).then_some(BarrierId(row.taken)),
         policy: (row.policy != 0).then_some(PolicyId(row.policy)),
         tick: row.tick.map(tick_of),
         protected: row.protected.map(|protected| Protection {
@@ -150,7 +150,7 @@ impl Row for Mapping {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::Mapping {
+        encode_value(&proto::Mapping {
             access: access_code(self.access),
             iops_limit: self.iops_limit,
             bandwidth_limit: self.bandwidth_limit,
@@ -161,7 +161,7 @@ impl Row for Mapping {
         let mut reader = KeyReader::new(key);
         let (volume, sdc) = (VolumeId(reader.u64()?), SdcId(reader.u32()?));
         reader.end()?;
-        let row: proto::Mapping = open(value)?;
+        let row: proto::Mapping = decode_value(value)?;
         Ok(Self {
             volume,
             sdc,
@@ -188,20 +188,33 @@ mod tests {
         let key = Volume::encode_key(VolumeId(1));
         let volume = Volume::decode(&key, &RELEASED).expect("it was written so");
         assert_eq!((volume.name.as_str(), volume.size, volume.head), ("v", ByteCount(1 << 30), LayerId(0)));
-        assert!(!volume.frozen && volume.of.is_none() && volume.cut.is_none() && volume.protected.is_none());
+        assert!(
+            !volume.frozen && volume.snapshot_of.is_none() && volume.barrier.is_none() && volume.protected.is_none()
+        );
         assert_eq!(volume.encode(), RELEASED);
     }
 
     #[test]
-    fn what_a_volume_has_by_its_layers_comes_back() {
+    fn layer_fields_round_trip() {
         let plain = Volume::decode(&Volume::encode_key(VolumeId(1)), &RELEASED).expect("it was written so");
         let protected = Some(Protection { until: LogTime(5), until_wall_ms: 6 });
-        let (of, cut, taken) = (Some(VolumeId(7)), Some(CutId(8)), Some(CutId(9)));
+        let (snapshot_of, barrier, created_by_barrier) = (Some(VolumeId(7)), Some(BarrierId(8)), Some(BarrierId(9)));
         // Head layer 0 must be distinguishable from an omitted head.
         for (layer, head) in [(0, 3), (3, 0), (3, 3)] {
             let (layer, head) = (LayerId(layer), LayerId(head));
             let (policy, tick) = (Some(PolicyId(4)), Some(Tick { policy: PolicyId(5), minute: Minute(6) }));
-            let volume = Volume { layer, head, frozen: true, of, cut, taken, policy, tick, protected, ..plain.clone() };
+            let volume = Volume {
+                layer,
+                head,
+                frozen: true,
+                snapshot_of,
+                barrier,
+                created_by_barrier,
+                policy,
+                tick,
+                protected,
+                ..plain.clone()
+            };
             assert_eq!(Volume::decode(&Volume::encode_key(volume.id), &volume.encode()).expect("it is one"), volume);
         }
     }

@@ -3,9 +3,9 @@
 use pflex_proto::ids::{LogTime, PoolId, Revision};
 
 use super::{
-    Row, RowError, bad,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyReader, KeyWriter},
-    open, proto, seal,
+    proto,
 };
 use crate::state::{
     model::{Job, JobId, JobKind, JobState, Moment},
@@ -33,14 +33,14 @@ impl Row for Job {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&proto::RebuildJob {
+        encode_value(&proto::RebuildJob {
             state: match self.state {
                 JobState::Waiting => 1,
                 JobState::Running => 2,
                 JobState::Done => 3,
             },
-            groups_left: self.groups_left,
-            groups_done: self.groups_done,
+            groups_left: self.pgs_left,
+            groups_done: self.pgs_done,
             opened: Some(moment_row(self.opened)),
             finished: self.finished.map(moment_row),
             since_log_ms: self.since.get(),
@@ -59,7 +59,7 @@ impl Row for Job {
         let mut reader = KeyReader::new(key);
         let (pool, id) = (PoolId(reader.u32()?), JobId(reader.u64()?));
         reader.end()?;
-        let row: proto::RebuildJob = open(value)?;
+        let row: proto::RebuildJob = decode_value(value)?;
         Ok(Self {
             pool,
             id,
@@ -67,18 +67,18 @@ impl Row for Job {
                 1 => JobState::Waiting,
                 2 => JobState::Running,
                 3 => JobState::Done,
-                other => return Err(bad("rebuild state", other)),
+                other => return Err(invalid_field("rebuild state", other)),
             },
             kind: match row.kind {
                 0 => JobKind::Rebuild,
                 1 => JobKind::Drain,
                 2 => JobKind::Rebalance,
-                other => return Err(bad("job kind", other)),
+                other => return Err(invalid_field("job kind", other)),
             },
             planned: row.planned,
-            groups_left: row.groups_left,
-            groups_done: row.groups_done,
-            opened: row.opened.map(moment).ok_or_else(|| bad("rebuild", "without a start time"))?,
+            pgs_left: row.groups_left,
+            pgs_done: row.groups_done,
+            opened: row.opened.map(moment).ok_or_else(|| invalid_field("rebuild", "without a start time"))?,
             finished: row.finished.map(moment),
             since: LogTime(row.since_log_ms),
             done_before: row.done_before,

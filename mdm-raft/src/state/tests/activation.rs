@@ -7,8 +7,8 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    homes::move_copies,
-    rebuilds::{fill_all, filled},
+    homes::move_replicas,
+    rebuilds::{complete_all_resyncs, complete_resync},
     world::{GIB, POOL, World, create_volume, lost, member, member_message, opened, register_sds, returned},
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 
 /// Returns three SDSs with a volume, and a placement group (PG) with its primary on SDS 1 and its secondary on SDS 2.
 fn three() -> (World, u32) {
-    let mut world = World { primaries_wait: true, ..World::with_sds(3) };
+    let mut world = World { manual_activation: true, ..World::with_sds(3) };
     world.ok(create_volume("v", GIB));
     let pg = world.pg_between(1, 2);
     (world, pg)
@@ -37,7 +37,7 @@ fn devices(pg: &Pg) -> Vec<DeviceId> {
 }
 
 #[test]
-fn the_copy_that_left_is_chosen_while_its_successor_has_answered_nothing() {
+fn an_excluded_replica_can_be_chosen_until_activation() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);
@@ -56,13 +56,13 @@ fn the_copy_that_left_is_chosen_while_its_successor_has_answered_nothing() {
     world.activate_all();
     world.ok(emptied(2, 12, 2));
     assert_eq!(world.state.joiners(world.pg(pg)).map(|d| d.id).collect::<Vec<_>>(), [DeviceId(2)]);
-    fill_all(&mut world);
+    complete_all_resyncs(&mut world);
     assert!(world.pg(pg).is_activated(), "a joiner that comes stops nothing");
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Active);
 }
 
 #[test]
-fn once_activated_the_copy_that_left_is_stale() {
+fn an_excluded_replica_is_stale_after_activation() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
     world.activate_all();
@@ -98,19 +98,19 @@ fn an_activation_is_of_one_epoch_and_by_its_primary() {
     assert!(world.propose(2, 2, activation(epoch)).accepted);
     assert!(world.propose(2, 2, activation(epoch)).accepted, "said twice, it is so");
     assert_eq!((world.pg(pg).config.epoch, world.pg(pg).since), (epoch, since), "it is the same configuration");
-    filled(&mut world, id);
+    complete_resync(&mut world, id);
 }
 
 #[test]
-fn what_leaves_nobody_out_stops_nothing() {
+fn a_change_that_excludes_no_replica_needs_no_activation() {
     let (mut world, pg) = three();
     // A primary transfer, a restart, then both replicas down at once and one back in a new incarnation.
     let step = proto::LeadMove { index: pg, expected_epoch: world.pg(pg).config.epoch.get(), to_device_id: 2 };
-    world.ok(super::leads::move_leads(vec![step]));
+    world.ok(super::leads::transfer_primaries(vec![step]));
     assert!(world.pg(pg).is_activated());
     world.ok(register_sds(1, 11, 2));
     assert!(world.pg(pg).is_activated());
-    world.ok(super::world::judge([lost(1, 11), lost(2, 2)]));
+    world.ok(super::world::batch_verdicts([lost(1, 11), lost(2, 2)]));
     assert!(world.pg(pg).is_activated(), "both stay named");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(devices(world.pg(pg)), [DeviceId(1), DeviceId(2)]);
@@ -123,13 +123,13 @@ fn what_leaves_nobody_out_stops_nothing() {
 }
 
 #[test]
-fn a_copy_that_lost_its_data_or_its_place_is_not_chosen() {
+fn an_emptied_or_unassigned_replica_is_not_chosen() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
     // A holder stays assigned, so this move is rejected.
     let (id, epoch) = (world.pg(pg).id, world.pg(pg).config.epoch.get());
     let step = proto::CopyMove { index: id.index.get(), expected_epoch: epoch, from_device_id: 1, to_device_id: 3 };
-    world.ok(move_copies(vec![step]));
+    world.ok(move_replicas(vec![step]));
     assert!(world.pg(pg).replicas.contains(&DeviceId(1)));
     world.ok(lost(2, 2));
     world.ok(emptied(1, 11, 2));
@@ -139,7 +139,7 @@ fn a_copy_that_lost_its_data_or_its_place_is_not_chosen() {
     world.activate_all();
     world.ok(lost(1, 11));
     let step = proto::CopyMove { expected_epoch: world.pg(pg).config.epoch.get(), ..step };
-    world.ok(move_copies(vec![step]));
+    world.ok(move_replicas(vec![step]));
     assert!(!world.pg(pg).replicas.contains(&DeviceId(1)), "now it may go");
 }
 
@@ -153,7 +153,7 @@ struct Model {
     acknowledged: BTreeMap<PgId, BTreeSet<u64>>,
     epochs: BTreeMap<PgId, Epoch>,
     /// Process and incarnation.
-    lives: BTreeMap<u8, (u8, u64)>,
+    incarnations: BTreeMap<u8, (u8, u64)>,
     writes: u64,
     /// Number of times that a replica outside the in-sync set was chosen.
     chosen: u64,
@@ -163,11 +163,11 @@ struct Model {
 
 impl Model {
     fn new(answers_early: bool) -> Self {
-        let mut world = World { primaries_wait: true, ..World::with_sds(4) };
+        let mut world = World { manual_activation: true, ..World::with_sds(4) };
         world.ok(create_volume("v", GIB));
-        let lives = (1..=4).map(|n| (n, (n, 1))).collect();
+        let incarnations = (1..=4).map(|n| (n, (n, 1))).collect();
         let (has, acknowledged, epochs) = Default::default();
-        Self { world, has, acknowledged, epochs, lives, writes: 0, chosen: 0, answers_early }
+        Self { world, has, acknowledged, epochs, incarnations, writes: 0, chosen: 0, answers_early }
     }
 
     fn groups(&self) -> Vec<Pg> {
@@ -177,26 +177,26 @@ impl Model {
     fn step(&mut self, rng: &mut ChaCha8Rng) {
         let before = self.groups();
         let n = rng.random_range(1..=4_u8);
-        let (process, life) = self.lives[&n];
+        let (process, life) = self.incarnations[&n];
         let pg = before.choose(rng).expect("eight groups").clone();
         let answers = pg.config.primary.is_some() && (pg.is_activated() || self.answers_early);
         match rng.random_range(0..20_u32) {
-            0..=2 => drop(self.world.say(lost(n, process))),
-            3..=5 => drop(self.world.say(returned(n, process, life))),
+            0..=2 => drop(self.world.apply(lost(n, process))),
+            3..=5 => drop(self.world.apply(returned(n, process, life))),
             6..=7 => self.restart(n, rng.random_bool(0.3)),
             8..=12 if answers => self.write(&pg),
             13..=14 => self.activate(&pg),
             15..=17 if answers => self.join(&pg),
-            18 if answers => self.drop_backup(&pg),
+            18 if answers => self.drop_secondary(&pg),
             _ => {}
         }
         self.reconcile(&before);
     }
 
     fn restart(&mut self, n: u8, empty: bool) {
-        let (process, life) = self.lives[&n];
+        let (process, life) = self.incarnations[&n];
         let (process, life) = (process + 10, life + 1);
-        self.lives.insert(n, (process, life));
+        self.incarnations.insert(n, (process, life));
         let Body::RegisterComponent(mut restart) = register_sds(n, process, life) else { unreachable!() };
         restart.devices = vec![proto::OpenedDevice { empty, ..opened(n, life) }];
         self.world.ok(Body::RegisterComponent(restart));
@@ -215,7 +215,7 @@ impl Model {
 
     fn propose(&mut self, pg: &Pg, proposal: proto::Proposal) {
         let Some(primary) = pg.config.primary.and_then(|device| pg.config.member(device)) else { return };
-        let (process, _) = self.lives[&(primary.sds.get() as u8)];
+        let (process, _) = self.incarnations[&(primary.sds.get() as u8)];
         let (pool_id, index, expected_epoch) = (pg.id.pool.get(), pg.id.index.get(), pg.config.epoch.get());
         let proposal = proto::Proposal { pool_id, index, expected_epoch, ..proposal };
         self.world.propose(primary.sds.get() as u8, process, proposal);
@@ -239,7 +239,7 @@ impl Model {
         self.propose(pg, proto::Proposal { in_sync, ..Default::default() });
     }
 
-    fn drop_backup(&mut self, pg: &Pg) {
+    fn drop_secondary(&mut self, pg: &Pg) {
         let stays = pg.config.in_sync.iter().filter(|member| Some(member.device) == pg.config.primary);
         let in_sync = stays.map(|m| member_message(m.device.get(), m.incarnation.get())).collect();
         self.propose(pg, proto::Proposal { in_sync, ..Default::default() });
@@ -264,7 +264,7 @@ impl Model {
     }
 }
 
-fn conversation(seed: u64, answers_early: bool) -> (u64, u64) {
+fn run_random_history(seed: u64, answers_early: bool) -> (u64, u64) {
     let (mut rng, mut model) = (rng(seed), Model::new(answers_early));
     for _ in 0..400 {
         model.world.now += rng.random_range(0..400_000_u64);
@@ -274,10 +274,10 @@ fn conversation(seed: u64, answers_early: bool) -> (u64, u64) {
 }
 
 #[test]
-fn nobody_leads_who_lacks_what_was_acknowledged() {
+fn no_primary_lacks_an_acknowledged_write() {
     let (mut writes, mut chosen, mut runs) = (0, 0, 0);
     for seed in Seeds::half_fixed(30) {
-        let (more, fallen_back) = conversation(seed, false);
+        let (more, fallen_back) = run_random_history(seed, false);
         (writes, chosen, runs) = (writes + more, chosen + fallen_back, runs + 1);
     }
     println!("{writes} writes, {chosen} times a copy was chosen that had left");
@@ -285,7 +285,7 @@ fn nobody_leads_who_lacks_what_was_acknowledged() {
 }
 
 #[test]
-fn primaries_that_answer_before_they_have_activated_are_found_out() {
-    let lost = |seed| std::panic::catch_unwind(|| conversation(seed, true)).is_err();
+fn serving_before_activation_is_detected() {
+    let lost = |seed| std::panic::catch_unwind(|| run_random_history(seed, true)).is_err();
     assert!((0..40).any(lost), "the bug was not noticed");
 }

@@ -7,7 +7,7 @@ use crate::{
     command::{Body, ErrorCode, proto},
     state::{
         limits::{BAD_SOURCE_RETENTION_MS, MAX_BAD_SOURCES},
-        model::{BadSource, Flaws, Severity},
+        model::{RejectionCounts, RejectionSource, Severity},
     },
 };
 
@@ -21,7 +21,7 @@ fn source(sdc_id: u32, address: [u8; 4], forged: u64) -> proto::BadTokens {
     proto::BadTokens { sdc_id, address, forged, ..Default::default() }
 }
 
-fn told(world: &World) -> Vec<(Severity, String)> {
+fn recorded_events(world: &World) -> Vec<(Severity, String)> {
     let events = world.state.events.values().filter(|event| event.kind == "token.refused");
     events.map(|event| (event.severity, format!("{} {}", event.object, event.what))).collect()
 }
@@ -31,39 +31,43 @@ fn forged(world: &World) -> Vec<u64> {
 }
 
 #[test]
-fn a_source_is_told_of_once_a_minute_however_many_servers_refuse_it() {
+fn a_source_gets_one_event_a_minute_across_all_servers() {
     let mut world = World::with_sds(2);
     world.ok(create_sdc("c"));
     world.ok(Body::NoteBadTokens(note(1, 1, 3)));
     let first = (Severity::Warning, "sdc c from 10.0.0.1, IO tokens were rejected: 3 forged".to_owned());
-    assert_eq!(told(&world), [first]);
+    assert_eq!(recorded_events(&world), [first]);
     for (after, sds) in [(0, 2), (20_000, 1), (39_999, 2)] {
         world.now += after;
         world.ok(Body::NoteBadTokens(note(sds, 1, 1)));
-        assert_eq!(told(&world).len(), 1);
+        assert_eq!(recorded_events(&world).len(), 1);
     }
     assert_eq!(forged(&world), [6], "they are counted all the same");
     world.now += 1;
     world.ok(Body::NoteBadTokens(note(1, 1, 1)));
-    assert_eq!(told(&world)[1].1, "sdc c from 10.0.0.1, IO tokens were rejected: 4 forged", "and told with the next");
-    assert_eq!(told(&world).len(), 2);
+    assert_eq!(
+        recorded_events(&world)[1].1,
+        "sdc c from 10.0.0.1, IO tokens were rejected: 4 forged",
+        "and told with the next"
+    );
+    assert_eq!(recorded_events(&world).len(), 2);
     assert_eq!(world.state.events.values().last().unwrap().who, "sds s1");
     assert_eq!(world.reloaded(), world.state);
 }
 
 #[test]
-fn who_may_be_honest_is_no_warning() {
+fn benign_rejections_are_no_warning() {
     let mut world = World::with_sds(1);
     let late = proto::BadTokens { expired: 2, revoked: 1, unknown_key: 1, ..source(7, [10, 0, 0, 1], 0) };
     world.ok(Body::NoteBadTokens(proto::NoteBadTokens { sds_id: 1, sources: vec![late] }));
     let words = "sdc #7 from 10.0.0.1, IO tokens were rejected: 1 signed with an unknown key, 2 expired, 1 revoked";
-    assert_eq!(told(&world), [(Severity::Info, words.to_owned())]);
+    assert_eq!(recorded_events(&world), [(Severity::Info, words.to_owned())]);
     for accused in [
-        Flaws { forged: 1, ..Flaws::default() },
-        Flaws { replayed: 1, ..Flaws::default() },
-        Flaws { foreign: 1, ..Flaws::default() },
+        RejectionCounts { forged: 1, ..RejectionCounts::default() },
+        RejectionCounts { replayed: 1, ..RejectionCounts::default() },
+        RejectionCounts { foreign: 1, ..RejectionCounts::default() },
     ] {
-        assert!(accused.accuse(), "{accused:?}");
+        assert!(accused.is_suspicious(), "{accused:?}");
     }
 }
 
@@ -72,7 +76,7 @@ fn several_sources_of_a_report_are_one_event_and_one_source_named_twice_is_one()
     let mut world = World::with_sds(1);
     let sources = vec![source(1, [10, 0, 0, 1], 1), source(2, [10, 0, 0, 2], 1), source(1, [10, 0, 0, 1], 1)];
     world.ok(Body::NoteBadTokens(proto::NoteBadTokens { sds_id: 1, sources }));
-    assert_eq!(told(&world).len(), 1);
+    assert_eq!(recorded_events(&world).len(), 1);
     let event = world.state.events.values().last().unwrap();
     let parts: Vec<_> = event.parts.iter().map(|part| part.what.as_str()).collect();
     let said = ["from 10.0.0.1, IO tokens were rejected: 2 forged", "from 10.0.0.2, IO tokens were rejected: 1 forged"];
@@ -80,7 +84,7 @@ fn several_sources_of_a_report_are_one_event_and_one_source_named_twice_is_one()
 }
 
 #[test]
-fn names_that_are_made_up_fill_the_table_and_no_more() {
+fn forged_client_ids_cannot_overflow_the_table() {
     let mut world = World::with_sds(1);
     let made_up = |from: u32, count: usize| {
         let sources = (from..).take(count).map(|sdc| source(sdc, [10, 0, 0, 1], 1)).collect();
@@ -88,7 +92,7 @@ fn names_that_are_made_up_fill_the_table_and_no_more() {
     };
     world.ok(made_up(1, MAX_BAD_SOURCES + 10));
     assert_eq!(world.state.bad_tokens.len(), MAX_BAD_SOURCES + 1);
-    assert_eq!(world.state.bad_tokens.get(BadSource::OTHERS).unwrap().refused.forged, 10);
+    assert_eq!(world.state.bad_tokens.get(RejectionSource::OTHERS).unwrap().refused.forged, 10);
     world.ok(made_up(1, 1));
     assert_eq!(forged(&world)[1], 2, "who is in the table stays in it");
     world.now += BAD_SOURCE_RETENTION_MS + 1;
@@ -97,7 +101,7 @@ fn names_that_are_made_up_fill_the_table_and_no_more() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_reports_are_rejected() {
     let mut world = World::with_sds(1);
     assert_eq!(world.refused(Body::NoteBadTokens(note(9, 1, 1))), ErrorCode::NotFound);
     let mut short = note(1, 1, 1);

@@ -7,14 +7,14 @@ use pflex_proto::{
 use prost::Message as _;
 
 use super::{
-    cuts::{begin, take},
+    cuts::{begin, take_snapshots},
     recovery::{begun, end, report, restored},
     relocation::{begin_move, finish},
     snapshots::clone,
     topology::rename,
     world::{
-        GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, double, lost, map, register_sds,
-        returned, unmap,
+        GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, lost, map, register_sds, returned,
+        split_pgs, unmap,
     },
 };
 use crate::{
@@ -93,7 +93,7 @@ fn assert_same(world: &World, lost: &World) {
                 it.pool,
                 it.vtree,
                 it.frozen,
-                it.of,
+                it.snapshot_of,
                 it.wrapped_key.clone(),
                 it.data,
                 mappings,
@@ -142,9 +142,9 @@ fn change_volumes(world: &mut World) {
     world.ok(Body::CreateVolume(proto::CreateVolume { wrapped_key: vec![7; 92], ..db }));
     world.ok(create_sdc("d"));
     world.ok(map("db", "d"));
-    take(world, &[("db", "a")]);
+    take_snapshots(world, &[("db", "a")]);
     world.ok(clone("db@a", "copy"));
-    world.ok(double(16));
+    world.ok(split_pgs(16));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn volumes_come_back_as_they_were_last_with_an_old_backup_and_with_none() {
         assert_same(&world, &before);
         assert!(is_deleted(&world, 2) && is_deleted(&world, 3), "their chunks can be freed");
         assert!(!is_deleted(&world, 99), "a server with a newer catalog may still know it");
-        take(&mut world, &[("db", "b")]);
+        take_snapshots(&mut world, &[("db", "b")]);
     }
 }
 
@@ -201,7 +201,7 @@ fn a_volume_on_servers_newer_than_the_backup_is_named_and_returns_with_them() {
     world.ok(create_sds("s3"));
     returns(&mut world, [1, 2], &before.state);
     world.ok(create_sds("s4"));
-    let refusal = world.say(end(&[])).error().unwrap().what.clone();
+    let refusal = world.apply(end(&[])).error().unwrap().what.clone();
     assert!(refusal.contains("nowhere else: db;") && refusal.contains("--without s3 --without s4"), "{refusal}");
     world.ok(end(&["s3", "s4"]));
     let first = reports(&mut world, 4, &before.state);
@@ -244,16 +244,16 @@ fn a_pool_that_was_deleted_and_made_again_on_other_servers_replaces_that_of_the_
 fn one_stopped_early() -> (World, State) {
     let mut world = World::with_sds(3);
     world.ok(create_volume("db", GIB));
-    take(&mut world, &[("db", "1")]);
+    take_snapshots(&mut world, &[("db", "1")]);
     let backup = world.reloaded();
     world.ok(lost(1, 1));
-    take(&mut world, &[("db", "2")]);
+    take_snapshots(&mut world, &[("db", "2")]);
     world.ok(create_volume("new", GIB));
     (world, backup)
 }
 
 #[test]
-fn servers_that_were_given_up_bring_the_newest_data_in_any_order() {
+fn servers_declared_lost_bring_the_newest_data_in_any_order() {
     let (before, backup) = one_stopped_early();
     for order in [[1, 2, 3], [2, 1, 3], [3, 2, 1]] {
         let mut world = restored(&backup.dump());
@@ -321,7 +321,7 @@ fn the_operator_ends_the_wait_for_a_server_that_stays_lost() {
     world.ok(end(&["s1", "s2", "s3"]));
     assert_eq!(world.refused(end(&["s1"])), ErrorCode::Precondition, "nobody waits");
     let registrations = [2, 3].map(|n| reports(&mut world, n, &before.state));
-    let refusal = world.say(end(&[])).error().unwrap().what.clone();
+    let refusal = world.apply(end(&[])).error().unwrap().what.clone();
     assert!(refusal.contains("end-recovery --without s1`"), "{refusal}");
     assert!(world.state.why("cluster")[0].causes.iter().any(|cause| cause.what == refusal));
     world.ok(end(&["s1"]));
@@ -343,7 +343,7 @@ fn a_late_catalog_leaves_a_pool_in_service_alone_and_says_what_may_be_missing() 
     world.ok(end(&["s2"]));
     world.ok(unmap("db", "c"));
     upload(&mut world, 2, &catalog(&before.state));
-    let event = world.state.event(world.said).unwrap();
+    let event = world.state.event(world.last_revision).unwrap();
     assert!(event.severity == Severity::Critical && event.what.ends_with("missing from grown, new"), "{}", event.what);
     let names: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
     assert_eq!((names, world.state.mappings_of(2.into()).count()), (vec!["grown", "db", "new"], 0));
@@ -358,7 +358,7 @@ fn one_backup_can_be_restored_twice() {
     returns(&mut before, [1, 2], &lost.state);
     before.ok(end(&[]));
     change_volumes(&mut before);
-    let rows = backup.dump().into_iter().filter(|row| crate::backup::is_kept(row.0));
+    let rows = backup.dump().into_iter().filter(|row| crate::backup::is_backed_up(row.0));
     let mut world = begun(&State::restored(rows, 1_800_000_060, [2; 32]).unwrap());
     assert!(world.state.revision() > before.state.revision());
     returns(&mut world, [1, 2], &before.state);
@@ -374,7 +374,7 @@ fn one_backup_can_be_restored_twice() {
 fn each_restore_begins_above_the_one_before_whatever_its_backup() {
     let (lost, backup) = backed_up();
     let restore = |backup: &State, wall_seconds| {
-        let rows = backup.dump().into_iter().filter(|row| crate::backup::is_kept(row.0));
+        let rows = backup.dump().into_iter().filter(|row| crate::backup::is_backed_up(row.0));
         State::restored(rows, wall_seconds, [2; 32]).unwrap()
     };
     let first = restore(&backup, 1_799_999_000);
@@ -398,7 +398,7 @@ fn a_removed_server_sends_no_catalog_once_a_newer_one_is_known() {
 #[test]
 fn a_protection_of_after_the_backup_is_not_extended_by_the_age_of_the_backup() {
     let (mut before, backup) = backed_up();
-    take(&mut before, &[("db", "a")]);
+    take_snapshots(&mut before, &[("db", "a")]);
     let (mut world, mut catalog) = (restored(&backup.dump()), catalog(&before.state));
     let snapshot = catalog.volumes.last_mut().unwrap();
     // Commands of the tests have the wall-clock time 1,700,000,000,000.
@@ -411,12 +411,12 @@ fn a_protection_of_after_the_backup_is_not_extended_by_the_age_of_the_backup() {
 #[test]
 fn a_recovery_that_knows_no_device_does_not_end_before_a_catalog_has_come() {
     for mut world in [without_backup(&World::new()), restored(&World::new().state.dump())] {
-        assert!(world.say(end(&[])).error().unwrap().what.contains("no server has sent its catalog"));
+        assert!(world.apply(end(&[])).error().unwrap().what.contains("no server has sent its catalog"));
     }
 }
 
 #[test]
-fn processes_that_still_run_are_told_to_register_and_not_that_they_were_replaced() {
+fn running_processes_are_asked_to_register_not_reported_as_replaced() {
     let (before, _) = backed_up();
     let mut world = without_backup(&before);
     upload(&mut world, 1, &catalog(&before.state));
@@ -448,7 +448,7 @@ fn one_upload_runs_at_a_time_and_an_abandoned_one_gives_way() {
 }
 
 #[test]
-fn a_catalog_that_cannot_be_right_changes_nothing_and_raises_a_critical_event() {
+fn an_invalid_catalog_changes_nothing_and_raises_a_critical_event() {
     let (mut before, backup) = backed_up();
     change_volumes(&mut before);
     type Plant = fn(&mut pb::ClusterMap);
@@ -466,7 +466,7 @@ fn a_catalog_that_cannot_be_right_changes_nothing_and_raises_a_critical_event() 
         let unchanged = full_map(&world.state, 0.into());
         plant(&mut wrong);
         upload(&mut world, 1, &wrong);
-        let event = world.state.event(world.said).unwrap();
+        let event = world.state.event(world.last_revision).unwrap();
         assert!(event.severity == Severity::Critical && event.what.contains(words), "{words}: {}", event.what);
         assert_eq!(full_map(&world.state, 0.into()), unchanged);
     }

@@ -13,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::{
     state::{
-        model::{GroupReports, KnownConfig},
+        model::{KnownConfig, PgReports},
         recovery::choose,
     },
     testing::{Seeds, rng},
@@ -23,8 +23,8 @@ const DEVICES: u32 = 4;
 const COPIES: usize = 3;
 
 #[derive(Clone, Default)]
-struct Copy {
-    life: u64,
+struct Replica {
+    incarnation: u64,
     known: Option<KnownConfig>,
     writes: BTreeSet<u64>,
     /// The last epoch in which the primary reconciled this replica.
@@ -36,7 +36,7 @@ struct Copy {
 /// One placement group, starting from its first configuration.
 struct Model {
     now: KnownConfig,
-    copies: BTreeMap<DeviceId, Copy>,
+    replicas: BTreeMap<DeviceId, Replica>,
     acknowledged: BTreeSet<u64>,
     next_write: u64,
     /// The newest configuration that a replica knew when it lost all its data and metadata.
@@ -46,20 +46,21 @@ struct Model {
 impl Model {
     fn new() -> Self {
         let device = |n| DeviceId(n);
-        let copies: BTreeMap<_, _> = (1..=DEVICES).map(|n| (device(n), Copy { life: 1, ..Copy::default() })).collect();
+        let replicas: BTreeMap<_, _> =
+            (1..=DEVICES).map(|n| (device(n), Replica { incarnation: 1, ..Replica::default() })).collect();
         let mut model =
-            Self { now: config(1, &[]), copies, acknowledged: BTreeSet::new(), next_write: 0, forgotten: None };
+            Self { now: config(1, &[]), replicas, acknowledged: BTreeSet::new(), next_write: 0, forgotten: None };
         let in_sync: Vec<Member> = (1..=COPIES as u32).map(|n| model.member(device(n))).collect();
         model.now = config(1, &in_sync);
         model
     }
 
     fn member(&self, device: DeviceId) -> Member {
-        Member { device, sds: SdsId(device.get()), incarnation: Incarnation(self.copies[&device].life) }
+        Member { device, sds: SdsId(device.get()), incarnation: Incarnation(self.replicas[&device].incarnation) }
     }
 
     fn is_present(&self, member: &Member) -> bool {
-        self.copies[&member.device].life == member.incarnation.get()
+        self.replicas[&member.device].incarnation == member.incarnation.get()
     }
 
     fn commit(&mut self, in_sync: Vec<Member>, primary: Option<DeviceId>) {
@@ -71,7 +72,7 @@ impl Model {
     fn learn(&mut self, device: DeviceId) {
         let now = self.now.clone();
         let other_life = now.in_sync.iter().any(|member| member.device == device && !self.is_present(member));
-        let copy = self.copies.get_mut(&device).expect("all are there");
+        let copy = self.replicas.get_mut(&device).expect("all are there");
         if !other_life && copy.known.as_ref().is_none_or(|known| known.order() < now.order()) {
             copy.known = Some(now);
             copy.proposed = None;
@@ -80,15 +81,15 @@ impl Model {
 
     /// S1: the primary makes all replicas of its epoch identical to its own.
     fn open(&mut self, device: DeviceId) {
-        let Some(known) = self.copies[&device].known.clone().filter(|known| known.primary == Some(device)) else {
+        let Some(known) = self.replicas[&device].known.clone().filter(|known| known.primary == Some(device)) else {
             return;
         };
         let here =
-            |member: &Member| self.is_present(member) && self.copies[&member.device].known.as_ref() == Some(&known);
+            |member: &Member| self.is_present(member) && self.replicas[&member.device].known.as_ref() == Some(&known);
         if known.in_sync.iter().all(here) {
-            let writes = self.copies[&device].writes.clone();
+            let writes = self.replicas[&device].writes.clone();
             for member in &known.in_sync {
-                let copy = self.copies.get_mut(&member.device).expect("all are there");
+                let copy = self.replicas.get_mut(&member.device).expect("all are there");
                 copy.opened = known.epoch;
                 copy.writes.clone_from(&writes);
             }
@@ -97,7 +98,7 @@ impl Model {
 
     /// Sends a write to the primary and some replicas. It is acknowledged if it reached all required ones.
     fn write(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
-        let primary = &self.copies[&device];
+        let primary = &self.replicas[&device];
         let Some(known) = primary.known.clone().filter(|known| known.primary == Some(device)) else { return };
         if primary.opened != known.epoch {
             return;
@@ -107,9 +108,9 @@ impl Model {
         let mut everywhere = true;
         let all = rng.random_bool(0.7);
         for needed in needed {
-            let copy = self.copies.get_mut(&needed).expect("all are there");
+            let copy = self.replicas.get_mut(&needed).expect("all are there");
             let takes = copy.known.as_ref() == Some(&known) && (needed == device || all || rng.random_bool(0.5));
-            let takes = takes && (copy.opened == known.epoch || !known.names(needed));
+            let takes = takes && (copy.opened == known.epoch || !known.has_in_sync(needed));
             everywhere &= takes;
             if takes {
                 copy.writes.insert(self.next_write);
@@ -123,15 +124,15 @@ impl Model {
 
     /// S3 and S10: the primary resyncs a replica and proposes it.
     fn join(&mut self, rng: &mut ChaCha8Rng, device: DeviceId, joiner: DeviceId) {
-        let primary = &self.copies[&device];
+        let primary = &self.replicas[&device];
         let Some(known) = primary.known.clone().filter(|known| known.primary == Some(device)) else { return };
-        let fits = primary.opened == known.epoch && primary.proposed.is_none() && !known.names(joiner);
-        if !fits || self.copies[&joiner].known.as_ref() != Some(&known) || known.in_sync.len() >= COPIES {
+        let fits = primary.opened == known.epoch && primary.proposed.is_none() && !known.has_in_sync(joiner);
+        if !fits || self.replicas[&joiner].known.as_ref() != Some(&known) || known.in_sync.len() >= COPIES {
             return;
         }
         let writes = primary.writes.clone();
-        self.copies.get_mut(&joiner).expect("all are there").writes = writes;
-        self.copies.get_mut(&device).expect("all are there").proposed = Some(joiner);
+        self.replicas.get_mut(&joiner).expect("all are there").writes = writes;
+        self.replicas.get_mut(&device).expect("all are there").proposed = Some(joiner);
         // The proposal may be lost, or its epoch may be stale.
         if known.epoch == self.now.epoch && rng.random_bool(0.7) {
             let in_sync = known.in_sync.iter().copied().chain([self.member(joiner)]).collect();
@@ -142,7 +143,7 @@ impl Model {
     /// Removes a member from the in-sync set, as after a failure or the primary's proposal.
     fn lose(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
         let left: Vec<Member> = self.now.in_sync.iter().filter(|member| member.device != device).copied().collect();
-        if self.now.names(device) && left.iter().any(|member| self.is_present(member)) {
+        if self.now.has_in_sync(device) && left.iter().any(|member| self.is_present(member)) {
             let present: Vec<DeviceId> = left.iter().filter(|m| self.is_present(m)).map(|m| m.device).collect();
             let primary = present.choose(rng).copied();
             self.commit(left, primary);
@@ -151,10 +152,10 @@ impl Model {
 
     /// Wipes a device's data and metadata. The MDM may or may not learn of it.
     fn empty(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
-        let copy = self.copies.get_mut(&device).expect("all are there");
+        let copy = self.replicas.get_mut(&device).expect("all are there");
         let newest = copy.known.take().into_iter().chain(self.forgotten.take());
         self.forgotten = newest.max_by_key(KnownConfig::order);
-        *copy = Copy { life: copy.life + 1, ..Copy::default() };
+        *copy = Replica { incarnation: copy.incarnation + 1, ..Replica::default() };
         if rng.random_bool(0.6) {
             self.lose(rng, device);
         }
@@ -163,9 +164,9 @@ impl Model {
     /// Restarts a device with its data intact and registers it.
     fn restart(&mut self, device: DeviceId) {
         let before = self.member(device);
-        self.copies.get_mut(&device).expect("all are there").life += 1;
+        self.replicas.get_mut(&device).expect("all are there").incarnation += 1;
         let after = self.member(device);
-        self.copies.get_mut(&device).expect("all are there").opened = Epoch(0);
+        self.replicas.get_mut(&device).expect("all are there").opened = Epoch(0);
         if self.now.in_sync.contains(&before) {
             let in_sync = self.now.in_sync.iter().map(|m| if *m == before { after } else { *m }).collect();
             self.commit(in_sync, self.now.primary);
@@ -199,10 +200,10 @@ fn config(epoch: u64, in_sync: &[Member]) -> KnownConfig {
     }
 }
 
-type Rule = fn(&GroupReports, &BTreeSet<DeviceId>) -> Vec<DeviceId>;
+type Rule = fn(&PgReports, &BTreeSet<DeviceId>) -> Vec<DeviceId>;
 
-fn the_rule(reports: &GroupReports, reported: &BTreeSet<DeviceId>) -> Vec<DeviceId> {
-    choose(reports, |device| reported.contains(&device)).map(|choice| choice.good).unwrap_or_default()
+fn the_rule(reports: &PgReports, reported: &BTreeSet<DeviceId>) -> Vec<DeviceId> {
+    choose(reports, |device| reported.contains(&device)).map(|choice| choice.valid).unwrap_or_default()
 }
 
 /// Runs one random history. Fails if `rule` chooses a replica that lacks writes; `Ok(true)` means that it chose any.
@@ -218,16 +219,16 @@ fn run(seed: u64, rule: Rule) -> Result<bool, String> {
             base = model.now.clone();
         }
     }
-    let all: BTreeSet<DeviceId> = model.copies.keys().copied().collect();
+    let all: BTreeSet<DeviceId> = model.replicas.keys().copied().collect();
     let reported: BTreeSet<DeviceId> =
         if rng.random_bool(0.5) { all } else { all.into_iter().filter(|_| rng.random_bool(0.75)).collect() };
-    let said = |device: &DeviceId| Some((*device, model.copies[device].known.clone()?));
+    let said = |device: &DeviceId| Some((*device, model.replicas[device].known.clone()?));
     let reports =
-        GroupReports { pg: PgId::default(), by: reported.iter().filter_map(said).collect(), base: Some(base.clone()) };
+        PgReports { pg: PgId::default(), by: reported.iter().filter_map(said).collect(), base: Some(base.clone()) };
     // Skip runs in which only lost devices knew the newest configuration: the operator accepted that loss.
     let newest = reports.by.values().map(KnownConfig::order).max().max(Some(base.order()));
     let knew_more = model
-        .copies
+        .replicas
         .iter()
         .any(|(device, copy)| !reported.contains(device) && copy.known.as_ref().map(KnownConfig::order) > newest);
     // Newer configurations are also undetectable if all devices that knew them were wiped. The writes acknowledged in
@@ -238,7 +239,7 @@ fn run(seed: u64, rule: Rule) -> Result<bool, String> {
     }
     let good = rule(&reports, &reported);
     for device in &good {
-        let missing: Vec<_> = model.acknowledged.difference(&model.copies[device].writes).collect();
+        let missing: Vec<_> = model.acknowledged.difference(&model.replicas[device].writes).collect();
         if !missing.is_empty() {
             return Err(format!("seed {seed}: device {device} is called good and lacks {missing:?}: {reports:?}"));
         }
@@ -247,7 +248,7 @@ fn run(seed: u64, rule: Rule) -> Result<bool, String> {
 }
 
 #[test]
-fn whoever_is_called_good_has_every_acknowledged_write() {
+fn every_chosen_replica_has_all_acknowledged_writes() {
     let mut served = 0;
     for seed in Seeds::new(6_000) {
         served += u32::from(run(seed, the_rule).unwrap());
@@ -259,7 +260,7 @@ fn whoever_is_called_good_has_every_acknowledged_write() {
 
 /// The model must reject each of these plausible but wrong rules.
 #[test]
-fn wrong_rules_are_found_out() {
+fn wrong_rules_are_detected() {
     let as_the_backup_says: Rule = |reports, reported| {
         let base = reports.base.as_ref().unwrap();
         base.in_sync.iter().map(|member| member.device).filter(|device| reported.contains(device)).collect()
@@ -269,7 +270,7 @@ fn wrong_rules_are_found_out() {
         choice.newest.in_sync.iter().map(|m| m.device).filter(|device| reported.contains(device)).collect()
     };
     let whoever_believes_it: Rule = |reports, _| {
-        reports.by.iter().filter(|(device, known)| known.names(**device)).map(|(device, _)| *device).collect()
+        reports.by.iter().filter(|(device, known)| known.has_in_sync(**device)).map(|(device, _)| *device).collect()
     };
     // A naive reading of S11: the newest configuration of a reporting primary. A lost primary may have served a newer
     // one.

@@ -11,7 +11,7 @@ pub(super) fn set_copies(copies: u32) -> Body {
 }
 
 #[test]
-fn a_new_copy_is_not_in_sync_and_is_the_first_to_go_again() {
+fn a_new_replica_starts_out_of_sync_and_is_removed_first() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let serving = |world: &World| -> Vec<_> {
@@ -28,14 +28,14 @@ fn a_new_copy_is_not_in_sync_and_is_the_first_to_go_again() {
 }
 
 #[test]
-fn copies_do_not_change_without_servers_for_them_or_while_a_lost_one_may_still_count() {
+fn the_replica_count_needs_enough_servers_and_activated_pgs() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     refused(&mut world, set_copies(0), ErrorCode::Invalid, "not 0");
     refused(&mut world, set_copies(3), ErrorCode::Precondition, "it has them on 2");
-    world.say(lost(2, 2));
+    world.apply(lost(2, 2));
     refused(&mut world, set_copies(1), ErrorCode::Precondition, "not serving IO");
     world.activate_all();
     world.ok(set_copies(1));
-    assert!(world.state.all_pgs().all(|pg| pg.is_whole()));
+    assert!(world.state.all_pgs().all(|pg| pg.is_fully_redundant()));
 }

@@ -4,13 +4,13 @@ use pflex_proto::ids::{DeviceId, LayerId, LogTime};
 
 use super::{
     topology::assign,
-    world::{GIB, World, create_sds, create_volume, delete, double, lost, opened, register_sds, returned},
+    world::{GIB, World, create_sds, create_volume, delete, lost, opened, register_sds, returned, split_pgs},
 };
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         MapChange, State,
-        model::{Cut, CutId, OpenCut, Severity},
+        model::{Barrier, BarrierId, OpenBarrier, Severity},
     },
 };
 
@@ -38,13 +38,13 @@ fn started(world: &mut World, targets: &[(&str, &str)]) -> u64 {
 }
 
 /// Takes snapshots of the given (volume, name) pairs in one attempt.
-pub(super) fn take(world: &mut World, targets: &[(&str, &str)]) {
-    let cut = started(world, targets);
-    world.ok(end(cut, 1));
+pub(super) fn take_snapshots(world: &mut World, targets: &[(&str, &str)]) {
+    let barrier = started(world, targets);
+    world.ok(end(barrier, 1));
 }
 
-fn cut(world: &World, id: u64) -> &Cut {
-    world.state.cut(CutId(id)).expect("it is open")
+fn barrier(world: &World, id: u64) -> &Barrier {
+    world.state.barrier(BarrierId(id)).expect("it is open")
 }
 
 fn head(world: &World, name: &str) -> LayerId {
@@ -52,7 +52,7 @@ fn head(world: &World, name: &str) -> LayerId {
 }
 
 #[test]
-fn a_cut_is_there_as_a_whole_or_not_at_all() {
+fn a_barrier_is_atomic() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("w", GIB));
@@ -70,17 +70,17 @@ fn a_cut_is_there_as_a_whole_or_not_at_all() {
     let second = started(&mut world, &[("v", "a"), ("w", "a")]);
     assert!(second > first, "numbers are never given out twice");
     world.ok(end(second, 1));
-    let taken = ["v@a", "w@a"].map(|name| world.state.volume_by_name(name).unwrap().taken);
-    assert_eq!(taken, [Some(CutId(second)); 2], "all of one moment can be told");
+    let taken = ["v@a", "w@a"].map(|name| world.state.volume_by_name(name).unwrap().created_by_barrier);
+    assert_eq!(taken, [Some(BarrierId(second)); 2], "all of one moment can be told");
     assert_eq!(world.refused(end(second, 1)), ErrorCode::NotFound, "said again it makes nothing more");
     assert!(world.reloaded() == world.state);
 }
 
 #[test]
-fn while_a_volume_is_being_cut_nothing_else_happens_to_it() {
+fn a_volume_in_a_barrier_rejects_other_changes() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    take(&mut world, &[("v", "old")]);
+    take_snapshots(&mut world, &[("v", "old")]);
     let open = started(&mut world, &[("v", "a")]);
     let rename = |name: &str, new: &str| super::topology::rename(proto::Object::Volume, name, new);
     for body in [
@@ -89,7 +89,7 @@ fn while_a_volume_is_being_cut_nothing_else_happens_to_it() {
         rename("v", "w"),
         Body::ResizeVolume(proto::ResizeVolume { name: "v".into(), size_bytes: 2 * GIB }),
     ] {
-        let outcome = world.say(body);
+        let outcome = world.apply(body);
         let error = outcome.error().expect("refused");
         assert!(
             error.code() == ErrorCode::Precondition && error.what.contains("try again when that has finished"),
@@ -105,25 +105,25 @@ fn while_a_volume_is_being_cut_nothing_else_happens_to_it() {
 
 /// L4: a new primary has not paused writes.
 #[test]
-fn another_primary_makes_the_attempt_void_and_a_copy_that_joins_does_not() {
+fn a_primary_change_voids_the_attempt_and_a_joiner_does_not() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let id = started(&mut world, &[("v", "a")]);
-    let since = cut(&world, id).since;
+    let since = barrier(&world, id).since;
     // SDS 3 was the primary of some placement groups, which now fail over.
     world.ok(lost(3, 3));
-    let why = cut(&world, id).void.clone().expect("void");
+    let why = barrier(&world, id).void.clone().expect("void");
     assert!(why.contains("the primary of placement group"), "{why}");
     assert_eq!(world.refused(end(id, 1)), ErrorCode::Precondition);
     world.ok(retry(id, 1));
-    let again = cut(&world, id);
+    let again = barrier(&world, id);
     assert_eq!((again.attempt, again.void.as_ref(), again.volumes[0].from), (2, None, LayerId(1)));
     assert!(again.since > since && head(&world, "v") == LayerId(2));
 
     // SDS 3 returns and is resynced, which changes no primary.
     world.ok(returned(3, 3, 1));
-    super::rebuilds::fill_all(&mut world);
-    assert_eq!(cut(&world, id).void, None, "a rebuild keeps nobody from taking snapshots");
+    super::rebuilds::complete_all_resyncs(&mut world);
+    assert_eq!(barrier(&world, id).void, None, "a rebuild keeps nobody from taking snapshots");
     world.ok(end(id, 2));
     let snapshot = world.state.volume_by_name("v@a").unwrap();
     assert_eq!(snapshot.head, LayerId(1));
@@ -136,17 +136,17 @@ fn another_primary_makes_the_attempt_void_and_a_copy_that_joins_does_not() {
 }
 
 #[test]
-fn a_new_life_of_a_primary_groups_that_double_and_a_lead_that_moves_are_other_primaries() {
+fn a_primary_restart_a_pg_split_and_a_primary_transfer_void_the_attempt() {
     let plants: [fn(&mut World); 3] = [
         // A restarted primary keeps its role but has not paused writes.
         |world| drop(world.ok(register_sds(1, 9, 2))),
-        |world| drop(world.ok(double(16))),
+        |world| drop(world.ok(split_pgs(16))),
         |world| {
             let pg = world.state.all_pgs().next().unwrap().clone();
             let to = pg.config.in_sync.iter().find(|member| Some(member.device) != pg.config.primary).unwrap();
             let index = pg.id.index.get();
             let (expected_epoch, to_device_id) = (pg.config.epoch.get(), to.device.get());
-            world.ok(super::leads::move_leads(vec![proto::LeadMove { index, expected_epoch, to_device_id }]));
+            world.ok(super::leads::transfer_primaries(vec![proto::LeadMove { index, expected_epoch, to_device_id }]));
         },
     ];
     for (at, plant) in plants.into_iter().enumerate() {
@@ -154,19 +154,19 @@ fn a_new_life_of_a_primary_groups_that_double_and_a_lead_that_moves_are_other_pr
         world.ok(create_volume("v", GIB));
         let id = started(&mut world, &[("v", "a")]);
         plant(&mut world);
-        assert!(cut(&world, id).void.is_some(), "{at}");
-        assert!(!world.state.is_cutting(1.into()), "leads may move until the next attempt");
+        assert!(barrier(&world, id).void.is_some(), "{at}");
+        assert!(!world.state.has_running_barrier(1.into()), "leads may move until the next attempt");
     }
 }
 
 #[test]
-fn servers_are_told_the_head_before_and_after_and_when_an_attempt_is_void() {
+fn the_map_has_the_old_and_new_head_and_the_void_flag() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let told = |world: &World| {
         let events = &world.last.as_ref().unwrap().events;
         events.iter().find_map(|event| match &event.change {
-            MapChange::Volume(volume, _, cut) => Some((volume.head, *cut)),
+            MapChange::Volume(volume, _, barrier) => Some((volume.head, *barrier)),
             _ => None,
         })
     };
@@ -176,12 +176,12 @@ fn servers_are_told_the_head_before_and_after_and_when_an_attempt_is_void() {
     };
     let id = started(&mut world, &[("v", "a")]);
     let open = |attempt, from, void| {
-        Some(OpenCut {
-            id: CutId(id),
+        Some(OpenBarrier {
+            id: BarrierId(id),
             attempt,
             from: LayerId(from),
             void,
-            purpose: crate::state::model::Purpose::Snapshots,
+            purpose: crate::state::model::BarrierPurpose::Snapshots,
         })
     };
     assert_eq!((told(&world), trees(&world)), (Some((LayerId(1), open(1, 0, false))), 1));
@@ -194,7 +194,7 @@ fn servers_are_told_the_head_before_and_after_and_when_an_attempt_is_void() {
 }
 
 #[test]
-fn a_pool_has_layers_only_where_every_server_keeps_them_apart() {
+fn snapshots_need_layer_support_on_every_server() {
     let older = |n: u8, process: u8, incarnation: u64| {
         let Body::RegisterComponent(start) = register_sds(n, process, incarnation) else { unreachable!() };
         Body::RegisterComponent(proto::RegisterComponent { follows_layers: false, ..start })
@@ -202,11 +202,11 @@ fn a_pool_has_layers_only_where_every_server_keeps_them_apart() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(older(2, 7, 2));
-    let outcome = world.say(begin(&[("v", "a")]));
+    let outcome = world.apply(begin(&[("v", "a")]));
     let error = outcome.error().expect("refused");
     assert!(error.what.contains("on server s2; upgrade those servers first"), "{error}");
     world.ok(register_sds(2, 8, 3));
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     assert_eq!(world.refused(older(2, 9, 4)), ErrorCode::Precondition, "it would write the snapshot over");
     // A new server without layer support is rejected too.
     world.ok(create_sds("s3"));
@@ -219,16 +219,16 @@ fn a_pool_has_layers_only_where_every_server_keeps_them_apart() {
     assert!(world.state.device(DeviceId(3)).is_some());
     world.ok(create_volume("w", GIB));
     assert_eq!(world.refused(begin(&[("w", "a")])), ErrorCode::Precondition, "and from the beginning");
-    drop(world.say(assign(3, "p")));
+    drop(world.apply(assign(3, "p")));
 }
 
 #[test]
-fn what_came_of_a_cut_is_in_the_events() {
+fn a_barriers_result_is_in_the_events() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("w", GIB));
     let event = |world: &World| {
-        world.state.event(world.said).map(|event| (event.kind.clone(), event.severity, event.what.clone()))
+        world.state.event(world.last_revision).map(|event| (event.kind.clone(), event.severity, event.what.clone()))
     };
     let id = started(&mut world, &[("v", "a"), ("w", "a")]);
     world.ok(retry(id, 1));
@@ -237,20 +237,20 @@ fn what_came_of_a_cut_is_in_the_events() {
     let (kind, severity, what) = event(&world).unwrap();
     assert_eq!((kind.as_str(), severity), ("snapshot.fail", Severity::Warning));
     assert!(what.contains("v@a was not created: a group is not served") && what.contains("w@a"), "{what}");
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     assert_eq!(event(&world).unwrap().0, "snapshot.create");
 }
 
 /// S19: layer numbers and barrier ids allocated after the backup are never reused.
 #[test]
-fn after_a_restore_no_cut_is_open_and_no_layer_has_a_number_of_before() {
+fn a_restore_drops_open_barriers_and_reuses_no_layer_number() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("plain", GIB));
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     let open = started(&mut world, &[("v", "b")]);
     let mut restored = super::recovery::restored(&world.state.dump());
-    assert_eq!(restored.state.all_cuts().len(), 0);
+    assert_eq!(restored.state.all_barriers().len(), 0);
     assert!(restored.state.volume_by_name("v@a").is_some_and(|snapshot| snapshot.frozen));
     assert_eq!(restored.refused(begin(&[("v", "b")])), ErrorCode::Precondition, "the recovery is not over");
     for n in 1..=2 {
@@ -261,7 +261,7 @@ fn after_a_restore_no_cut_is_open_and_no_layer_has_a_number_of_before() {
     let again = started(&mut restored, &[("v", "b"), ("plain", "b")]);
     assert!(again > open + State::RESTORE_SKIP / 2);
     for name in ["v", "plain"] {
-        let run = head(&restored, name).get() / pflex_proto::tree::RUN;
+        let run = head(&restored, name).get() / pflex_proto::tree::RUN_LENGTH;
         assert!(run >= 1_000, "{name} writes a layer of run {run}");
     }
     restored.ok(end(again, 1));

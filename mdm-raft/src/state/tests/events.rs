@@ -21,11 +21,11 @@ fn change(key: &str, value: u64) -> Body {
 }
 
 #[test]
-fn each_change_says_who_did_what_and_when_and_a_retry_says_nothing() {
+fn each_change_records_actor_and_time_and_a_retry_records_nothing() {
     let mut world = World::with_sds(2);
     world.ok(Body::OpenClientSession(proto::OpenClientSession { name: "ann@desk".into(), user_id: 0 }));
     let request = Request { client: 1.into(), sequence: 1.into(), low_water: 0.into() };
-    world.say_once(request, create_volume("v", GIB));
+    world.apply_once(request, create_volume("v", GIB));
     let event = newest(&world);
     assert_eq!(
         (event.kind.as_str(), event.object.as_str(), event.who.as_str()),
@@ -33,7 +33,7 @@ fn each_change_says_who_did_what_and_when_and_a_retry_says_nothing() {
     );
     assert_eq!((event.revision, event.at), (world.state.revision(), world.state.log_time()));
 
-    world.say_once(request, create_volume("v", GIB));
+    world.apply_once(request, create_volume("v", GIB));
     assert_eq!(newest(&world), event, "the first answer again is no new deed");
 
     assert_eq!(world.refused(create_volume("v", GIB)), ErrorCode::AlreadyExists);
@@ -45,7 +45,7 @@ fn each_change_says_who_did_what_and_when_and_a_retry_says_nothing() {
 }
 
 #[test]
-fn a_loss_is_a_warning_and_unreachable_data_is_critical_and_groups_name_the_command() {
+fn a_failure_is_a_warning_unavailable_data_is_critical_and_pgs_name_the_command() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(lost(1, 1));
@@ -66,11 +66,11 @@ fn a_loss_is_a_warning_and_unreachable_data_is_critical_and_groups_name_the_comm
 }
 
 #[test]
-fn the_oldest_events_go_and_tokens_leave_none() {
+fn the_oldest_events_are_dropped_and_tokens_create_none() {
     let mut world = World::with_sds(1);
     world.ok(create_sdc("c"));
     let before = newest(&world);
-    world.say(Body::IssueTokens(proto::IssueTokens {
+    world.apply(Body::IssueTokens(proto::IssueTokens {
         sdc_id: 1,
         process_id: vec![1; 16],
         volume_ids: vec![],
@@ -102,11 +102,11 @@ fn settings_hold_until_changed_and_bad_ones_change_nothing() {
 
     let entry = proto::Setting { key: "liveness.silence_ms".into(), value: 0, to_default: true };
     world.ok(Body::ChangeSettings(proto::ChangeSettings { entries: vec![entry] }));
-    assert_eq!(world.state.settings().chosen().count(), 0);
+    assert_eq!(world.state.settings().overrides().count(), 0);
 }
 
 #[test]
-fn a_held_verdict_is_remembered_with_its_leader() {
+fn the_mass_failure_guard_is_recorded_with_its_leader() {
     let mut world = World::with_sds(2);
     world.ok(register_sds(1, 11, 2));
     assert_eq!(world.state.eviction_hold(), None);

@@ -43,7 +43,7 @@ fn status(world: &World, kind: Kind, id: u32) -> Status {
 }
 
 #[test]
-fn transitions_of_one_look_are_one_command_and_one_event() {
+fn transitions_of_one_scan_are_one_command_and_one_event() {
     let mut world = World::with_sds(3);
     for n in 1..=2 {
         world.ok(create_sdc(&format!("c{n}")));
@@ -76,7 +76,7 @@ fn transitions_of_one_look_are_one_command_and_one_event() {
     world.ok(set(vec![entry(proto::Kind::Sdc, 1, proto::Status::Active)]));
     assert_eq!(newest(&world), back, "the same again is no news");
     assert_eq!(world.refused(set(vec![entry(proto::Kind::Sdc, 1, proto::Status::Unspecified)])), ErrorCode::Invalid);
-    assert_eq!(world.state.oscillation_of(Component { kind: Kind::Sdc, id: 1 }, LogTime(world.now)), [1, 1, 1]);
+    assert_eq!(world.state.failure_counts(Component { kind: Kind::Sdc, id: 1 }, LogTime(world.now)), [1, 1, 1]);
     assert!(world.reloaded() == world.state);
 }
 
@@ -90,7 +90,7 @@ fn flapping(world: &mut World) {
 }
 
 #[test]
-fn a_server_that_flaps_is_taken_back_later_and_later() {
+fn a_flapping_server_is_readmitted_with_backoff() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     flapping(&mut world);
@@ -129,7 +129,7 @@ fn a_server_that_flaps_is_taken_back_later_and_later() {
 }
 
 #[test]
-fn nobody_waits_whose_copy_is_the_only_one_or_with_the_setting_off() {
+fn no_readmission_delay_for_the_only_replica_or_when_disabled() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     flapping(&mut world);
@@ -151,7 +151,7 @@ fn nobody_waits_whose_copy_is_the_only_one_or_with_the_setting_off() {
 }
 
 #[test]
-fn a_device_that_flaps_is_kept_out_and_its_server_stays() {
+fn a_flapping_device_is_delayed_and_its_server_stays_active() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let fail = || {
@@ -202,10 +202,10 @@ fn samples_are_kept_up_to_their_bounds_and_are_no_events() {
 }
 
 #[test]
-fn a_component_says_where_it_runs_and_its_last_starts_are_kept() {
+fn host_metadata_and_recent_starts_are_stored() {
     let mut world = World::with_sds(1);
     let component = Component { kind: Kind::Sds, id: 1 };
-    assert_eq!(world.state.machine_of(component).unwrap().host_name, "host1");
+    assert_eq!(world.state.host_of(component).unwrap().host_name, "host1");
     for life in 2..=30_u8 {
         world.ok(register_sds(1, life, life.into()));
     }
@@ -218,15 +218,15 @@ fn a_component_says_where_it_runs_and_its_last_starts_are_kept() {
     world.ok(delete(proto::Object::Pool, "p"));
     world.ok(Body::RemoveDevice(proto::RemoveDevice { device_id: 1 }));
     world.ok(delete(proto::Object::Sds, "s1"));
-    assert!(world.state.machine_of(component).is_none() && world.state.registrations_of(component).count() == 0);
+    assert!(world.state.host_of(component).is_none() && world.state.registrations_of(component).count() == 0);
 }
 
 #[test]
-fn a_second_server_of_a_name_does_not_take_the_place_of_one_that_lives() {
+fn a_second_server_with_the_same_name_does_not_replace_a_live_one() {
     let mut world = World::with_sds(3);
     let Body::RegisterComponent(mut other) = register_sds(1, 50, 1) else { unreachable!() };
     other.devices = vec![opened(60, 1)];
-    let outcome = world.say(Body::RegisterComponent(other.clone()));
+    let outcome = world.apply(Body::RegisterComponent(other.clone()));
     assert_eq!(outcome.error().map(|error| error.code()), Some(ErrorCode::Precondition));
     assert!(outcome.error().unwrap().what.contains("stop the other one first"));
     assert!(world.state.sds_by_name("s1").unwrap().runs(pflex_proto::ids::ProcessId::from_bytes([1; 16])));
@@ -245,7 +245,7 @@ fn a_second_server_of_a_name_does_not_take_the_place_of_one_that_lives() {
 }
 
 #[test]
-fn a_server_that_is_restarted_in_order_is_never_kept_out() {
+fn a_clean_restart_causes_no_readmission_delay() {
     let mut world = World::with_sds(3);
     for process in 1..=20 {
         let Body::SdsLost(lost) = lost(1, process) else { panic!("a loss") };
@@ -254,7 +254,7 @@ fn a_server_that_is_restarted_in_order_is_never_kept_out() {
         world.ok(register_sds(1, process + 1, u64::from(process) + 1));
         assert!(world.state.sds(SdsId(1)).unwrap().alive, "it is back after {process} restarts");
     }
-    assert_eq!(world.state.losses_of(SdsId(1)), [0, 0, 0]);
+    assert_eq!(world.state.sds_failure_counts(SdsId(1)), [0, 0, 0]);
     let stops: Vec<_> = world.state.events.values().filter(|event| event.kind == "sds.lost").collect();
     assert!(stops.len() == 20 && stops.iter().all(|event| event.severity == Severity::Info));
 }

@@ -7,7 +7,7 @@ use pflex_proto::{
 use prost::Message as _;
 
 use super::{
-    cuts::{begin, take},
+    cuts::{begin, take_snapshots},
     recovery::{self, report, restored, restored_without_catalogs},
     relocation::{begin_move, finish},
     snapshots::{clone, refused, thaw},
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Returns the volume trees as a device would have persisted them from the map.
-fn known(state: &State) -> Vec<Vec<u8>> {
+fn persisted_trees(state: &State) -> Vec<Vec<u8>> {
     let volume = |row: &crate::state::model::Volume| pb::Volume {
         id: row.id.get(),
         name: row.name.clone(),
@@ -31,8 +31,8 @@ fn known(state: &State) -> Vec<Vec<u8>> {
         head_layer_id: Some(row.head.get()),
         epoch: row.epoch.get(),
         frozen: row.frozen,
-        snapshot_of: row.of.map_or(0, |of| of.get()),
-        taken_by: row.taken.map_or(0, |cut| cut.0),
+        snapshot_of: row.snapshot_of.map_or(0, |of| of.get()),
+        taken_by: row.created_by_barrier.map_or(0, |barrier| barrier.0),
         ..Default::default()
     };
     let tree = |tree: &crate::state::model::VolumeTree| pb::KnownTree {
@@ -67,28 +67,28 @@ fn shows(world: &World, name: &str, layer: LayerId) -> bool {
 }
 
 /// Backs up `v` with snapshot `a`, then takes `b`, deletes `a` and clones `b`.
-fn story() -> (World, Vec<StoredRow>) {
+fn backup_then_changes() -> (World, Vec<StoredRow>) {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("plain", GIB));
     world.ok(create_sdc("c"));
     world.ok(map("v", "c"));
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     let backup = world.state.dump();
-    take(&mut world, &[("v", "b")]);
+    take_snapshots(&mut world, &[("v", "b")]);
     world.ok(delete(proto::Object::Volume, "v@a"));
     world.ok(clone("v@b", "copy"));
     (world, backup)
 }
 
 #[test]
-fn snapshots_of_after_the_backup_are_there_and_deleted_ones_are_not() {
-    let (before, backup) = story();
+fn snapshots_newer_than_the_backup_return_and_deleted_ones_do_not() {
+    let (before, backup) = backup_then_changes();
     let mut world = restored(&backup);
     assert!(world.state.volume_by_name("v@a").is_some() && world.state.volume_by_name("v@b").is_none());
     // One server was down and knows only the backup's tree. The newer report wins regardless of order.
-    let older = known(&State::load(backup.iter().cloned()).unwrap());
-    returned(&mut world, &before, [known(&before.state), older]);
+    let older = persisted_trees(&State::load(backup.iter().cloned()).unwrap());
+    returned(&mut world, &before, [persisted_trees(&before.state), older]);
     world.ok(end());
     let names: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
     assert_eq!(names, ["v", "plain", "v@b", "copy"]);
@@ -98,45 +98,45 @@ fn snapshots_of_after_the_backup_are_there_and_deleted_ones_are_not() {
     assert_eq!(world.state.mappings_of(1.into()).count(), 1, "mappings are the backup's");
     let epoch = world.state.volume_by_name("copy").unwrap().epoch;
     assert!(epoch.get() > State::RESTORE_SKIP, "no token of before is good");
-    assert!(head(&world, "v").get() >= 1_000 * pflex_proto::tree::RUN, "above all that a lost server may write");
-    take(&mut world, &[("v", "c")]);
+    assert!(head(&world, "v").get() >= 1_000 * pflex_proto::tree::RUN_LENGTH, "above all that a lost server may write");
+    take_snapshots(&mut world, &[("v", "c")]);
     assert!((0..=head(&before, "v").get()).all(|layer| shows(&world, "v", LayerId(layer))));
     assert!(world.reloaded() == world.state);
 }
 
 #[test]
 fn a_backup_that_is_newer_than_all_reports_stands() {
-    let (mut before, older) = story();
+    let (mut before, older) = backup_then_changes();
     before.ok(delete(proto::Object::Volume, "v@b"));
     let backup = before.state.dump();
     let mut world = restored(&backup);
     let older = State::load(older.into_iter()).unwrap();
-    returned(&mut world, &before, [known(&older), vec![]]);
+    returned(&mut world, &before, [persisted_trees(&older), vec![]]);
     world.ok(end());
     let names: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
     assert_eq!(names, ["v", "plain", "copy"]);
 }
 
 #[test]
-fn names_that_were_given_again_are_told_apart_and_open_cuts_are_over() {
-    let (mut before, backup) = story();
+fn reused_names_are_disambiguated_and_open_barriers_end() {
+    let (mut before, backup) = backup_then_changes();
     before.ok(delete(proto::Object::Volume, "plain"));
     before.ok(rename(proto::Object::Volume, "copy", "plain"));
     before.ok(begin(&[("v", "open")]));
     let mut world = restored(&backup);
-    returned(&mut world, &before, [known(&before.state), known(&before.state)]);
+    returned(&mut world, &before, [persisted_trees(&before.state), persisted_trees(&before.state)]);
     world.ok(end());
     let copy = before.state.volume_by_name("plain").unwrap().id;
     assert_eq!(world.state.volume(copy).unwrap().name, format!("restored-{copy}"));
-    assert!(world.state.all_cuts().len() == 0 && world.state.all_volumes().all(|volume| volume.cut.is_none()));
+    assert!(world.state.all_barriers().len() == 0 && world.state.all_volumes().all(|volume| volume.barrier.is_none()));
     assert!(shows(&world, "v", head(&before, "v")), "some may have written it");
 }
 
 #[test]
-fn trees_that_cannot_be_are_refused() {
-    let (before, backup) = story();
+fn invalid_trees_are_rejected() {
+    let (before, backup) = backup_then_changes();
     let mut world = restored(&backup);
-    let good = pb::KnownTree::decode(known(&before.state)[0].as_slice()).unwrap();
+    let good = pb::KnownTree::decode(persisted_trees(&before.state)[0].as_slice()).unwrap();
     type Plant = fn(&mut pb::KnownTree);
     let plants: [(Plant, &str); 7] = [
         (|known| known.tree = None, "missing"),
@@ -151,7 +151,8 @@ fn trees_that_cannot_be_are_refused() {
         let mut known = good.clone();
         plant(&mut known);
         let Body::ReportGroups(said) = report(&world, &before.state, 1, 101, 2) else { unreachable!() };
-        let outcome = world.say(Body::ReportGroups(proto::ReportGroups { trees: vec![known.encode_to_vec()], ..said }));
+        let outcome =
+            world.apply(Body::ReportGroups(proto::ReportGroups { trees: vec![known.encode_to_vec()], ..said }));
         let error = outcome.error().unwrap_or_else(|| panic!("{words}: accepted"));
         assert!(error.code() == ErrorCode::Invalid && error.what.contains(words), "{words}: {error}");
     }
@@ -159,8 +160,8 @@ fn trees_that_cannot_be_are_refused() {
 
 #[test]
 fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
-    let (mut before, backup) = story();
-    let missed = known(&before.state);
+    let (mut before, backup) = backup_then_changes();
+    let missed = persisted_trees(&before.state);
     for name in ["copy", "v@b"] {
         before.ok(delete(proto::Object::Volume, name));
     }
@@ -175,13 +176,13 @@ fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
 
 #[test]
 fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
-    let (mut before, older) = story();
+    let (mut before, older) = backup_then_changes();
     before.ok(begin_move("v", ""));
     let while_moving = before.state.dump();
     finish(&mut before);
     for backup in [older, while_moving] {
         let mut world = restored(&backup);
-        returned(&mut world, &before, [known(&before.state), Vec::new()]);
+        returned(&mut world, &before, [persisted_trees(&before.state), Vec::new()]);
         world.ok(end());
         for name in ["v", "v@b", "copy"] {
             let tree = |world: &World| world.state.volume_by_name(name).unwrap().vtree;
@@ -194,7 +195,7 @@ fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
 /// Restarts server `n`, which reports the placement groups from `groups` and its pool's trees from `trees`.
 fn comes_back(world: &mut World, n: u8, groups: &State, trees: &State) {
     let sorted_pool_id = groups.device(u32::from(n).into()).unwrap().pool.unwrap().get();
-    let mut trees = known(trees);
+    let mut trees = persisted_trees(trees);
     trees.retain(|bytes| pb::KnownTree::decode(bytes.as_slice()).unwrap().tree.unwrap().pool_id == sorted_pool_id);
     let Body::ReportGroups(said) = report(world, groups, n, 100 + n, 2) else { unreachable!() };
     world.ok(Body::ReportGroups(proto::ReportGroups { trees, sorted_pool_id, ..said }));
@@ -205,11 +206,11 @@ fn comes_back(world: &mut World, n: u8, groups: &State, trees: &State) {
 }
 
 #[test]
-fn a_pool_that_was_given_up_gets_its_layers_with_the_first_valid_copy() {
-    let (mut before, backup) = story();
+fn a_dormant_pool_gets_its_layers_with_the_first_valid_replica() {
+    let (mut before, backup) = backup_then_changes();
     let stale = before.reloaded();
     before.ok(lost(2, 2));
-    take(&mut before, &[("v", "c"), ("plain", "first")]);
+    take_snapshots(&mut before, &[("v", "c"), ("plain", "first")]);
     for stale_one_is_in_time in [true, false] {
         let mut world = restored_without_catalogs(&backup);
         if stale_one_is_in_time {
@@ -228,13 +229,13 @@ fn a_pool_that_was_given_up_gets_its_layers_with_the_first_valid_copy() {
             assert!(shows(&world, name, head(&before, name)), "{name}");
         }
         assert!(world.state.volume_by_name("v@a").is_none());
-        take(&mut world, &[("v", "x")]);
+        take_snapshots(&mut world, &[("v", "x")]);
     }
 }
 
 #[test]
 fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
-    let (before, backup) = story();
+    let (before, backup) = backup_then_changes();
     let older = State::load(backup.iter().cloned()).unwrap();
     for (first, is_missing) in [(&before.state, false), (&older, true)] {
         let mut world = restored_without_catalogs(&backup);
@@ -256,10 +257,10 @@ fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
     }
 }
 
-/// After [`story`], migrates `v` to a pool `q` on the new servers 3 and 4. The second backup has that pool without
+/// After [`backup_then_changes`], migrates `v` to a pool `q` on the new servers 3 and 4. The second backup has that pool without
 /// devices.
 fn moved_to_a_new_pool(copies: u32) -> (World, [Vec<StoredRow>; 2]) {
-    let (mut world, without_pool) = story();
+    let (mut world, without_pool) = backup_then_changes();
     world.ok(create_pool("q", copies, 8));
     let unplaced = world.state.dump();
     for n in [3, 4] {
@@ -281,7 +282,7 @@ fn recovered_with(servers: u8, before: &World, backup: &[StoredRow]) -> World {
 }
 
 #[test]
-fn a_volume_that_moved_to_a_pool_of_after_the_backup_comes_back_with_that_pool() {
+fn a_volume_moved_to_a_pool_newer_than_the_backup_returns_with_that_pool() {
     let (before, backups) = moved_to_a_new_pool(2);
     for (backup, name) in backups.iter().zip(["restored-2", "q"]) {
         assert_eq!(recovered_with(3, &before, backup).state.unknown_devices(), [4.into()].into());
@@ -294,14 +295,14 @@ fn a_volume_that_moved_to_a_pool_of_after_the_backup_comes_back_with_that_pool()
             world.state.pgs_of(pool.id).filter(|pg| pg.config.primary.is_some() && pg.config.in_sync.len() == 2);
         assert_eq!(whole.count(), 8);
         assert!(shows(&world, "v", head(&before, "v")) && world.reloaded() == world.state);
-        let (_, unaccounted) = world.state.accounts_of_volumes().unwrap();
+        let (_, unaccounted) = world.state.volume_id_accounting().unwrap();
         let is_kept = |id: u64| unaccounted.iter().any(|(first, last)| (first.get()..=last.get()).contains(&id));
         assert!(!is_kept(volume.vtree.get()) && is_kept(volume.vtree.get() + 1), "deleting it frees its chunks");
     }
 }
 
 #[test]
-fn groups_of_a_recovered_pool_that_nobody_has_stay_unavailable() {
+fn unreported_pgs_of_a_recovered_pool_stay_unavailable() {
     let (before, [backup, _]) = moved_to_a_new_pool(1);
     let mut world = recovered_with(3, &before, &backup);
     world.ok(end());
@@ -322,7 +323,7 @@ fn nothing_moves_into_a_pool_that_waits_for_its_servers() {
 
 #[test]
 fn mapping_a_read_only_snapshot_again_waits_for_no_server() {
-    let (mut world, _) = story();
+    let (mut world, _) = backup_then_changes();
     let Body::MapVolume(named) = map("v@b", "c") else { unreachable!() };
     let read_only = Body::MapVolume(proto::MapVolume { access: proto::Access::ReadOnly.into(), ..named });
     assert_eq!(world.ok(read_only.clone()), world.ok(read_only));

@@ -3,13 +3,13 @@
 use pflex_proto::ids::{DeviceId, LogTime};
 
 use super::{
-    rebuilds::{fill_all, fillable},
+    rebuilds::{complete_all_resyncs, resyncable},
     world::{GIB, World, create_sds, create_volume, register_sds},
 };
 use crate::{
     command::{Answer, Body, proto},
     state::model::{Pg, Setting},
-    upkeep::{homes::Homeless, leads::Looks, maintenance, moves::Moving},
+    upkeep::{homes::RebuildInputs, leads::BalancerState, maintenance, moves::MoveInputs},
 };
 
 pub(super) fn set(setting: Setting, value: u64) -> Body {
@@ -42,8 +42,8 @@ pub(super) fn refused(world: &mut World, body: Body, words: &str) {
 }
 
 #[track_caller]
-pub(super) fn words(world: &mut World, body: Body) -> String {
-    let outcome = world.say(body);
+pub(super) fn rejection_text(world: &mut World, body: Body) -> String {
+    let outcome = world.apply(body);
     outcome.error().expect("it is refused").what.clone()
 }
 
@@ -58,16 +58,17 @@ pub(super) fn all_accepted(world: &mut World, bodies: Vec<Body>) -> usize {
 }
 
 /// Applies what the leader would propose now, and returns the number of replica moves started.
-pub(super) fn lead(world: &mut World, looks: &mut Looks) -> usize {
+pub(super) fn run_planner(world: &mut World, planner_state: &mut BalancerState) -> usize {
     let now = LogTime(world.now);
-    let mut leads: Vec<Body> = looks.commands(&world.state, now);
+    let mut leads: Vec<Body> = planner_state.commands(&world.state, now);
     leads.truncate(1);
     if all_accepted(world, leads) > 0 {
         return 0;
     }
-    let mut copies: Vec<Body> = Homeless::all(&world.state, now).iter().filter_map(Homeless::command).collect();
+    let mut copies: Vec<Body> =
+        RebuildInputs::all(&world.state, now).iter().filter_map(RebuildInputs::command).collect();
     if copies.is_empty() {
-        copies = Moving::all(&world.state, looks, now).iter().filter_map(|pool| pool.command().0).collect();
+        copies = MoveInputs::all(&world.state, planner_state, now).iter().filter_map(|pool| pool.command().0).collect();
     }
     let moves = all_accepted(world, copies);
     for body in maintenance::commands(&world.state) {
@@ -77,14 +78,14 @@ pub(super) fn lead(world: &mut World, looks: &mut Looks) -> usize {
 }
 
 /// Runs the leader once a second and completes resyncs until nothing moves. Returns the number of replica moves.
-pub(super) fn settle(world: &mut World, looks: &mut Looks) -> usize {
+pub(super) fn settle(world: &mut World, planner_state: &mut BalancerState) -> usize {
     let (mut moves, mut quiet) = (0, 0);
     for _ in 0..3_000 {
         world.now += 1_000;
-        let began = lead(world, looks);
+        let began = run_planner(world, planner_state);
         moves += began;
-        quiet = if began == 0 && fillable(world).is_empty() { quiet + 1 } else { 0 };
-        fill_all(world);
+        quiet = if began == 0 && resyncable(world).is_empty() { quiet + 1 } else { 0 };
+        complete_all_resyncs(world);
         if quiet > 30 {
             return moves;
         }
@@ -92,16 +93,16 @@ pub(super) fn settle(world: &mut World, looks: &mut Looks) -> usize {
     panic!("it goes on and on: {:?}", world.state.why("pool p"));
 }
 
-pub(super) fn on(world: &World, device: u32) -> usize {
-    world.state.copies_on(DeviceId(device))
+pub(super) fn replicas_on(world: &World, device: u32) -> usize {
+    world.state.replicas_on(DeviceId(device))
 }
 
-pub(super) fn led_by(world: &World, n: u32) -> usize {
+pub(super) fn primaries_on(world: &World, n: u32) -> usize {
     world.state.all_pgs().filter(|pg| pg.config.primary == Some(DeviceId(n))).count()
 }
 
 /// Returns `n` SDSs with a volume, plus an empty SDS added afterwards.
-pub(super) fn and_one(n: u8) -> World {
+pub(super) fn with_extra_sds(n: u8) -> World {
     let mut world = World::with_sds(n);
     world.ok(create_volume("v", GIB));
     world.ok(create_sds(&format!("s{}", n + 1)));

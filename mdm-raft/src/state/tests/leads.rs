@@ -3,9 +3,9 @@
 use pflex_proto::ids::{DeviceId, LogTime, Revision};
 
 use super::{
-    leader::{all_accepted, led_by, results},
+    leader::{all_accepted, primaries_on, results},
     maintenance::{enter, exit},
-    rebuilds::fill_all,
+    rebuilds::complete_all_resyncs,
     world::{GIB, POOL, World, create_pool, create_sds, create_volume, lost, register_sds, returned},
 };
 use crate::{
@@ -14,12 +14,12 @@ use crate::{
         limits::MAX_MOVES,
         model::{Event, Pg},
     },
-    upkeep::leads::Looks,
+    upkeep::leads::BalancerState,
 };
 
 const SETTLED_MS: u64 = 5_000;
 
-pub(super) fn move_leads(moves: Vec<proto::LeadMove>) -> Body {
+pub(super) fn transfer_primaries(moves: Vec<proto::LeadMove>) -> Body {
     Body::MoveLeads(proto::MoveLeads { pool_id: POOL.get(), moves, into_reach: false })
 }
 
@@ -28,17 +28,17 @@ fn step(pg: &Pg, to: u32) -> proto::LeadMove {
 }
 
 /// Applies the primary transfers that the leader would plan now, and returns their number.
-fn lead(world: &mut World, looks: &mut Looks) -> usize {
-    let plans = looks.commands(&world.state, LogTime(world.now));
+fn run_planner(world: &mut World, planner_state: &mut BalancerState) -> usize {
+    let plans = planner_state.commands(&world.state, LogTime(world.now));
     all_accepted(world, plans)
 }
 
 /// Runs the planner once a second for `seconds`, and returns the number of transfers.
-pub(super) fn watch(world: &mut World, looks: &mut Looks, seconds: u64) -> usize {
+pub(super) fn watch(world: &mut World, planner_state: &mut BalancerState, seconds: u64) -> usize {
     (0..seconds)
         .map(|_| {
             world.now += 1_000;
-            lead(world, looks)
+            run_planner(world, planner_state)
         })
         .sum()
 }
@@ -64,19 +64,19 @@ pub(super) fn cluster(n: u8) -> World {
 }
 
 #[test]
-fn leads_come_back_after_a_maintenance_and_a_restart_and_then_stay() {
+fn primaries_return_after_maintenance_and_restart_and_then_stay() {
     let mut world = cluster(3);
-    let mut looks = Looks::default();
-    assert_eq!(watch(&mut world, &mut looks, 20), 0, "they are even from the beginning");
+    let mut planner_state = BalancerState::default();
+    assert_eq!(watch(&mut world, &mut planner_state, 20), 0, "they are even from the beginning");
     world.ok(enter("s1"));
-    watch(&mut world, &mut looks, 20);
-    assert_eq!(led_by(&world, 1), 0, "not while it may be stopped");
+    watch(&mut world, &mut planner_state, 20);
+    assert_eq!(primaries_on(&world, 1), 0, "not while it may be stopped");
     world.ok(exit("s1"));
-    assert_eq!(watch(&mut world, &mut looks, 4), 0, "it has to stay first");
-    let moved = watch(&mut world, &mut looks, 10);
-    assert!((20..=23).contains(&moved) && (20..=23).contains(&led_by(&world, 1)), "{moved}");
-    assert!((2..=3).all(|n| (20..=23).contains(&led_by(&world, n))));
-    assert_eq!(watch(&mut world, &mut looks, 60), 0);
+    assert_eq!(watch(&mut world, &mut planner_state, 4), 0, "it has to stay first");
+    let moved = watch(&mut world, &mut planner_state, 10);
+    assert!((20..=23).contains(&moved) && (20..=23).contains(&primaries_on(&world, 1)), "{moved}");
+    assert!((2..=3).all(|n| (20..=23).contains(&primaries_on(&world, n))));
+    assert_eq!(watch(&mut world, &mut planner_state, 60), 0);
     let told = |event: &Event| {
         event.kind == "pg.lead"
             && event.what.starts_with("rebalanced ")
@@ -87,41 +87,41 @@ fn leads_come_back_after_a_maintenance_and_a_restart_and_then_stay() {
     // After a restart, the server regains primary roles in batches once its replicas are in sync.
     world.ok(lost(1, 1));
     world.ok(register_sds(1, 11, 2));
-    assert_eq!(watch(&mut world, &mut looks, 20), 0, "what is being filled is left alone");
-    fill_all(&mut world);
+    assert_eq!(watch(&mut world, &mut planner_state, 20), 0, "what is being filled is left alone");
+    complete_all_resyncs(&mut world);
     world.now += 1_000;
-    assert_eq!(lead(&mut world, &mut looks), 16, "some at a time");
-    assert_eq!(watch(&mut world, &mut looks, 1), led_by(&world, 1) - 16);
-    assert_eq!(watch(&mut world, &mut looks, 60), 0);
+    assert_eq!(run_planner(&mut world, &mut planner_state), 16, "some at a time");
+    assert_eq!(watch(&mut world, &mut planner_state, 1), primaries_on(&world, 1) - 16);
+    assert_eq!(watch(&mut world, &mut planner_state, 60), 0);
     assert!(world.reloaded() == world.state);
 }
 
 #[test]
-fn who_comes_and_goes_gets_none_and_nothing_moves_in_doubt() {
+fn a_flapping_server_gets_no_primaries_and_nothing_moves_in_doubt() {
     let mut world = cluster(3);
-    let mut looks = Looks::default();
-    watch(&mut world, &mut looks, 6);
+    let mut planner_state = BalancerState::default();
+    watch(&mut world, &mut planner_state, 6);
     for _ in 0..3 {
         world.ok(lost(1, 1));
-        watch(&mut world, &mut looks, 3);
+        watch(&mut world, &mut planner_state, 3);
         world.ok(returned(1, 1, 1));
-        fill_all(&mut world);
-        assert_eq!(watch(&mut world, &mut looks, 4), 0);
+        complete_all_resyncs(&mut world);
+        assert_eq!(watch(&mut world, &mut planner_state, 4), 0);
     }
     // After three failures within the hour, the server must stay up four times as long.
-    assert_eq!(watch(&mut world, &mut looks, 15), 0);
+    assert_eq!(watch(&mut world, &mut planner_state, 15), 0);
     world.ok(Body::HoldEvictions(proto::HoldEvictions { node_id: 1, why: "many are silent".into() }));
-    assert_eq!(watch(&mut world, &mut looks, 30), 0, "the brake holds everything (S23)");
-    assert!(watch(&mut world, &mut looks, 60) > 0);
+    assert_eq!(watch(&mut world, &mut planner_state, 30), 0, "the brake holds everything (S23)");
+    assert!(watch(&mut world, &mut planner_state, 60) > 0);
     // A new leader does not know how long the server has been up.
     world.ok(enter("s1"));
     world.ok(exit("s1"));
-    let mut other = Looks::default();
+    let mut other = BalancerState::default();
     assert_eq!(watch(&mut world, &mut other, SETTLED_MS / 1_000), 0);
 }
 
 #[test]
-fn leads_that_may_not_move_are_refused_by_themselves() {
+fn invalid_transfers_are_rejected_individually() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let pg = world.pg(0).clone();
@@ -129,7 +129,7 @@ fn leads_that_may_not_move_are_refused_by_themselves() {
     let third = 6 - primary - backup;
     let refused = |world: &mut World, step, words: &str| {
         let before = world.state.clone();
-        let [result] = results(world, move_leads(vec![step])).try_into().unwrap();
+        let [result] = results(world, transfer_primaries(vec![step])).try_into().unwrap();
         assert!(!result.accepted && result.why.contains(words), "{words:?}: {result:?}");
         assert!(before.all_pgs().eq(world.state.all_pgs()), "it changed something");
     };
@@ -142,7 +142,7 @@ fn leads_that_may_not_move_are_refused_by_themselves() {
     refused(&mut world, step(&now, backup), "is in maintenance");
     world.ok(exit(&format!("s{backup}")));
 
-    let [result] = results(&mut world, move_leads(vec![step(&now, backup)])).try_into().unwrap();
+    let [result] = results(&mut world, transfer_primaries(vec![step(&now, backup)])).try_into().unwrap();
     assert!(result.accepted, "{}", result.why);
     let after = world.pg(0).clone();
     assert_eq!((after.config.epoch, after.config.primary), (now.config.epoch.next(), Some(DeviceId(backup))));
@@ -152,7 +152,7 @@ fn leads_that_may_not_move_are_refused_by_themselves() {
     world.ok(lost(backup as u8, backup as u8));
     let now = world.pg(0).clone();
     refused(&mut world, step(&now, backup), "has no primary");
-    assert_eq!(world.refused(move_leads(vec![step(&now, backup); MAX_MOVES + 1])), ErrorCode::Limit);
+    assert_eq!(world.refused(transfer_primaries(vec![step(&now, backup); MAX_MOVES + 1])), ErrorCode::Limit);
     let nowhere = Body::MoveLeads(proto::MoveLeads { pool_id: 9, moves: vec![], into_reach: false });
     assert_eq!(world.refused(nowhere), ErrorCode::NotFound);
 }

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{DeviceId, LogTime, SdsId};
 
 use super::{
-    leader::{led_by, words},
-    rebuilds::fill_all,
+    leader::{primaries_on, rejection_text},
+    rebuilds::complete_all_resyncs,
     recovery::restored,
     world::{GIB, POOL, World, create_pool, create_sds, create_volume, lost, register_sds, returned},
 };
 use crate::{
     command::{Body, ErrorCode, proto},
     state::{
-        Outlook,
+        RebuildOutlook,
         model::{Component, JobState, Kind, Severity},
     },
-    upkeep::homes::Homeless,
+    upkeep::homes::RebuildInputs,
 };
 
 /// Far beyond `rebuild.delay_ms`.
@@ -37,23 +37,23 @@ fn with(n: u8) -> World {
 }
 
 fn moves(world: &World) -> usize {
-    Homeless::all(&world.state, LogTime(world.now)).iter().filter_map(Homeless::command).count()
+    RebuildInputs::all(&world.state, LogTime(world.now)).iter().filter_map(RebuildInputs::command).count()
 }
 
 #[test]
-fn leads_leave_with_one_epoch_and_copies_stay_in_sync() {
+fn primaries_move_away_in_one_epoch_and_replicas_stay_in_sync() {
     let mut world = with(3);
     let before: Vec<_> = world.state.all_pgs().cloned().collect();
-    assert!(led_by(&world, 1) > 0);
+    assert!(primaries_on(&world, 1) > 0);
     world.ok(enter("s1"));
-    assert_eq!(led_by(&world, 1), 0);
+    assert_eq!(primaries_on(&world, 1), 0);
     for (pg, before) in world.state.all_pgs().zip(&before) {
         assert_eq!((&pg.config.in_sync, &pg.replicas), (&before.config.in_sync, &before.replicas));
         let moved = before.config.primary == Some(DeviceId(1));
         assert_eq!(pg.config.epoch.get(), before.config.epoch.get() + u64::from(moved));
     }
     // Primary roles spread as evenly as the replica placement allows.
-    assert!((3..=5).contains(&led_by(&world, 2)) && (3..=5).contains(&led_by(&world, 3)));
+    assert!((3..=5).contains(&primaries_on(&world, 2)) && (3..=5).contains(&primaries_on(&world, 3)));
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.maintenance", "sds s1"));
     assert!(event.what.starts_with("is in maintenance: ") && event.what.contains("with a new primary"), "{event:?}");
@@ -75,7 +75,7 @@ fn leads_leave_with_one_epoch_and_copies_stay_in_sync() {
 }
 
 #[test]
-fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
+fn a_server_with_the_last_serving_replica_cannot_enter() {
     let mut world = with(3);
     world.ok(enter("s1"));
     // Placement groups on SDSs 1 and 2 would have no replica in service.
@@ -86,7 +86,7 @@ fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
     let between = shared(&world, 2);
     assert!(!between.is_empty());
     let before = world.state.clone();
-    let refusal = words(&mut world, enter("s2"));
+    let refusal = rejection_text(&mut world, enter("s2"));
     assert!(refusal.contains(&format!("{} would have no", between.join(", "))), "{refusal}, expected {between:?}");
     assert!(before.all_pgs().eq(world.state.all_pgs()), "a refusal changes nothing");
 
@@ -96,7 +96,7 @@ fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
     world.ok(returned(3, 3, 1));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
-    fill_all(&mut world);
+    complete_all_resyncs(&mut world);
     world.ok(enter("s1"));
 
     // A repeated command checks the current state, in which the other replicas are down.
@@ -106,14 +106,14 @@ fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
 }
 
 #[test]
-fn a_refusal_names_ten_groups_and_counts_the_rest() {
+fn a_rejection_lists_ten_pgs_and_counts_the_rest() {
     let mut world = World::with_sds(0);
     world.ok(create_pool("q", 1, 32));
     world.ok(create_sds("s1"));
     let Body::RegisterComponent(mut start) = register_sds(1, 1, 1) else { unreachable!() };
     start.devices[0].pool = "q".into();
     world.ok(Body::RegisterComponent(start));
-    let refusal = words(&mut world, enter("s1"));
+    let refusal = rejection_text(&mut world, enter("s1"));
     assert!(
         refusal.starts_with("placement groups 2.0, 2.1, ") && refusal.contains("2.9 and 22 more would"),
         "{refusal}"
@@ -121,7 +121,7 @@ fn a_refusal_names_ten_groups_and_counts_the_rest() {
 }
 
 #[test]
-fn two_may_be_down_together_where_every_group_keeps_a_third_copy() {
+fn two_servers_may_enter_if_every_pg_keeps_a_third_replica() {
     let mut world = World::with_sds(0);
     world.ok(create_pool("q", 3, 8));
     for n in 1..=3_u8 {
@@ -140,11 +140,11 @@ fn two_may_be_down_together_where_every_group_keeps_a_third_copy() {
 }
 
 #[test]
-fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
+fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
     let mut world = with(4);
     world.ok(enter("s1"));
     world.ok(lost(1, 1));
-    let event = world.state.event(world.said).unwrap();
+    let event = world.state.event(world.last_revision).unwrap();
     assert_eq!(event.severity, Severity::Info);
     assert!(event.what.starts_with("in maintenance: silent"), "{}", event.what);
     let job = world.state.open_rebuild(POOL).unwrap();
@@ -153,23 +153,23 @@ fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
     let now = LogTime(world.now);
     assert_eq!(world.state.rebuild_waits_for(POOL, now), ["server s1 is in maintenance"]);
     assert_eq!(moves(&world), 0);
-    let places = world.state.places_of(POOL, now);
+    let replica_targets = world.state.replica_targets(POOL, now);
     let pg = world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(1))).unwrap().clone();
-    assert_eq!(world.state.outlook(&pg, DeviceId(1), &places), Some(Outlook::Maintenance));
+    assert_eq!(world.state.rebuild_outlook(&pg, DeviceId(1), &replica_targets), Some(RebuildOutlook::Maintenance));
 
     // Repeated restarts do not count as flapping.
     let component = Component { kind: Kind::Sds, id: 1 };
     for life in 2..8 {
         world.ok(register_sds(1, life, life.into()));
-        assert_eq!(led_by(&world, 1), 0, "it comes back as a backup");
+        assert_eq!(primaries_on(&world, 1), 0, "it comes back as a backup");
         world.ok(lost(1, life));
     }
-    assert_eq!(world.state.oscillation_of(component, LogTime(world.now)), [0; 3]);
-    assert!(world.state.sds_kept_out(SdsId(1), LogTime(world.now)).is_none());
+    assert_eq!(world.state.failure_counts(component, LogTime(world.now)), [0; 3]);
+    assert!(world.state.sds_readmission_time(SdsId(1), LogTime(world.now)).is_none());
 
     // The server stays down. The rebuild delay starts when the maintenance ends.
     world.ok(exit("s1"));
-    assert_eq!(world.state.device(DeviceId(1)).unwrap().lost_at, Some(LogTime(world.now)));
+    assert_eq!(world.state.device(DeviceId(1)).unwrap().down_since, Some(LogTime(world.now)));
     assert_eq!(moves(&world), 0);
     let waits = world.state.rebuild_waits_for(POOL, LogTime(world.now));
     assert_eq!(waits, ["server s1 is down; rebuild on other devices starts in 10m (rebuild.delay_ms)"]);
@@ -179,7 +179,7 @@ fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
 }
 
 #[test]
-fn no_copy_goes_to_a_server_in_maintenance() {
+fn no_replica_is_placed_on_a_server_in_maintenance() {
     let mut world = with(3);
     world.ok(create_sds("s4"));
     world.ok(register_sds(4, 4, 1));
@@ -187,7 +187,7 @@ fn no_copy_goes_to_a_server_in_maintenance() {
     world.ok(lost(3, 3));
     world.now += LONG_MS;
     let plans: Vec<Body> =
-        Homeless::all(&world.state, LogTime(world.now)).iter().filter_map(Homeless::command).collect();
+        RebuildInputs::all(&world.state, LogTime(world.now)).iter().filter_map(RebuildInputs::command).collect();
     let to = |body: &Body| match body {
         Body::MoveCopies(moves) => moves.moves.iter().map(|step| step.to_device_id).collect::<BTreeSet<_>>(),
         other => panic!("{other:?}"),
@@ -200,7 +200,7 @@ fn no_copy_goes_to_a_server_in_maintenance() {
         from_device_id: 3,
         to_device_id,
     };
-    let result = |world: &mut World| match world.ok(super::homes::move_copies(vec![step(4)])) {
+    let result = |world: &mut World| match world.ok(super::homes::move_replicas(vec![step(4)])) {
         crate::command::Answer::Reconfigured(answer) => answer.results[0].clone(),
         other => panic!("{other:?}"),
     };
@@ -226,13 +226,13 @@ fn a_pool_without_volumes_uses_the_server_again_afterwards() {
 }
 
 #[test]
-fn a_restored_backup_knows_who_was_in_maintenance_and_enters_nobody() {
+fn a_restore_keeps_maintenance_and_rejects_new_entries() {
     let mut world = with(3);
     world.ok(enter("s1"));
     let mut world = restored(&world.state.dump());
     assert!(world.state.is_in_maintenance(SdsId(1)));
     assert_eq!(world.refused(enter("s2")), ErrorCode::Precondition);
-    assert!(words(&mut world, enter("s1")).contains("recovery"));
+    assert!(rejection_text(&mut world, enter("s1")).contains("recovery"));
     world.ok(exit("s1"));
     assert!(world.reloaded() == world.state);
 }

@@ -13,14 +13,14 @@ use crate::{
 
 /// Returns three SDSs with a volume, and a placement group with its primary on SDS 1 and its secondary on SDS 2.
 fn three() -> (World, u32) {
-    let mut world = World { primaries_wait: true, ..World::with_sds(3) };
+    let mut world = World { manual_activation: true, ..World::with_sds(3) };
     world.ok(create_volume("v", GIB));
     let pg = world.pg_between(1, 2);
     (world, pg)
 }
 
 /// Builds a primary's report that the replica on `device` lacks committed writes.
-fn older(pg: &Pg, device: u32) -> proto::Proposal {
+fn rolled_back(pg: &Pg, device: u32) -> proto::Proposal {
     proto::Proposal {
         pool_id: pg.id.pool.get(),
         index: pg.id.index.get(),
@@ -31,9 +31,9 @@ fn older(pg: &Pg, device: u32) -> proto::Proposal {
 }
 
 #[test]
-fn a_primary_with_older_files_gives_its_group_to_the_others_and_an_operator_hears_of_it() {
+fn a_rolled_back_primary_hands_over_its_pg_and_raises_an_event() {
     let (mut world, pg) = three();
-    let proposal = older(world.pg(pg), 1);
+    let proposal = rolled_back(world.pg(pg), 1);
     assert!(world.propose(1, 1, proposal).accepted);
     let group = world.pg(pg);
     assert_eq!((group.config.primary, group.config.in_sync.as_slice()), (Some(DeviceId(2)), &[member(2, 1)][..]));
@@ -45,20 +45,20 @@ fn a_primary_with_older_files_gives_its_group_to_the_others_and_an_operator_hear
 }
 
 #[test]
-fn a_backup_with_older_files_leaves_and_its_primary_goes_on() {
+fn a_rolled_back_secondary_leaves_and_its_primary_continues() {
     let (mut world, pg) = three();
-    let proposal = older(world.pg(pg), 2);
+    let proposal = rolled_back(world.pg(pg), 2);
     assert!(world.propose(1, 1, proposal).accepted);
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
     assert!(world.pg(pg).is_activated());
 }
 
 #[test]
-fn an_older_copy_that_is_alone_waits_for_one_that_has_everything() {
+fn a_lone_rolled_back_replica_waits_for_a_complete_one() {
     let (mut world, pg) = three();
     world.ok(lost(2, 2));
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
-    let proposal = older(world.pg(pg), 1);
+    let proposal = rolled_back(world.pg(pg), 1);
     assert!(world.propose(1, 1, proposal).accepted);
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "its data is old");
     world.ok(lost(1, 1));
@@ -69,17 +69,17 @@ fn an_older_copy_that_is_alone_waits_for_one_that_has_everything() {
 }
 
 #[test]
-fn the_only_copy_that_counts_stays() {
+fn the_only_in_sync_replica_stays() {
     let (mut world, pg) = three();
     world.ok(lost(2, 2));
     world.activate_all();
-    let proposal = older(world.pg(pg), 1);
+    let proposal = rolled_back(world.pg(pg), 1);
     let refused = world.propose(1, 1, proposal);
     assert!(!refused.accepted && refused.why.contains("only in-sync replica"), "{}", refused.why);
 }
 
 #[test]
-fn how_far_a_journal_was_is_remembered_of_the_life_that_said_so() {
+fn the_journal_position_is_recorded_for_the_reporting_incarnation() {
     let mut world = World::with_sds(3);
     let journals = |incarnation, groups| {
         let journals = vec![proto::JournalSample { device_id: 1, incarnation, groups }];

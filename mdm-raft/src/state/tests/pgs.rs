@@ -51,7 +51,7 @@ fn a_pool_is_placed_when_enough_sdss_have_come_and_anew_until_its_first_volume()
 }
 
 #[test]
-fn losing_an_sds_moves_all_its_groups_in_one_command() {
+fn losing_an_sds_reconfigures_all_its_pgs_in_one_command() {
     let (mut world, pg, epoch) = three();
     world.ok(lost(1, 1));
     for pg in world.state.all_pgs() {
@@ -69,7 +69,7 @@ fn losing_an_sds_moves_all_its_groups_in_one_command() {
 }
 
 #[test]
-fn the_last_copy_stays_named_and_unavailable_until_it_returns() {
+fn the_last_replica_stays_in_sync_and_unavailable_until_it_returns() {
     let (mut world, pg, epoch) = three();
     world.ok(lost(1, 1));
     world.ok(lost(2, 2));
@@ -87,7 +87,7 @@ fn the_last_copy_stays_named_and_unavailable_until_it_returns() {
 }
 
 #[test]
-fn a_restarted_copy_stays_in_sync_under_its_new_life() {
+fn a_restarted_replica_stays_in_sync_in_its_new_incarnation() {
     let (mut world, pg, epoch) = three();
     world.ok(register_sds(1, 11, 2));
     let config = &world.pg(pg).config;
@@ -97,7 +97,7 @@ fn a_restarted_copy_stays_in_sync_under_its_new_life() {
 }
 
 #[test]
-fn when_every_copy_restarts_memory_is_gone_and_the_volatility_id_says_so() {
+fn the_volatility_id_changes_when_every_replica_restarts() {
     let (mut world, pg, _) = three();
     world.ok(lost(2, 2));
     world.ok(register_sds(1, 11, 2));
@@ -106,7 +106,7 @@ fn when_every_copy_restarts_memory_is_gone_and_the_volatility_id_says_so() {
 }
 
 #[test]
-fn a_copy_that_lost_its_data_leaves_and_is_never_promoted() {
+fn an_emptied_replica_leaves_and_is_never_promoted() {
     let (mut world, pg, _) = three();
     let Body::RegisterComponent(mut restart) = register_sds(1, 11, 2) else { unreachable!() };
     restart.devices[0].empty = true;
@@ -121,7 +121,7 @@ fn a_copy_that_lost_its_data_leaves_and_is_never_promoted() {
 }
 
 #[test]
-fn only_the_primary_changes_its_group_and_only_from_the_epoch_it_knows() {
+fn only_the_primary_reconfigures_its_pg_and_only_from_the_current_epoch() {
     let (mut world, pg, epoch) = three();
     let by_backup = world.propose(2, 2, proposal(pg, epoch, &[(2, 1)], 2));
     assert!(!by_backup.accepted, "{}", by_backup.why);
@@ -136,7 +136,7 @@ fn only_the_primary_changes_its_group_and_only_from_the_epoch_it_knows() {
 }
 
 #[test]
-fn a_joiner_counts_only_in_the_life_that_was_synced() {
+fn a_joiner_counts_only_in_the_incarnation_that_was_resynced() {
     let (mut world, pg, epoch) = three();
     world.ok(lost(2, 2));
     world.ok(register_sds(2, 12, 2));
@@ -162,7 +162,7 @@ fn a_primary_may_step_out() {
 }
 
 #[test]
-fn words_of_an_older_process_are_refused() {
+fn commands_of_a_replaced_process_are_rejected() {
     let (mut world, pg, epoch) = three();
     world.ok(register_sds(1, 11, 2));
     assert_eq!(world.refused(lost(1, 1)), ErrorCode::Stale, "the verdict was on the process before");
@@ -196,7 +196,7 @@ fn one_lost_device_leaves_the_others_of_its_sds_alone() {
 }
 
 #[test]
-fn fault_sets_keep_copies_apart() {
+fn fault_sets_keep_replicas_apart() {
     let mut world = World::with_sds(0);
     for (n, set) in [(1, "rack1"), (2, "rack1"), (3, "rack2")] {
         world.ok(Body::CreateSds(proto::CreateSds {
@@ -211,7 +211,7 @@ fn fault_sets_keep_copies_apart() {
 }
 
 #[test]
-fn who_leaves_a_copy_out_says_whom_it_does_not_hear() {
+fn excluding_a_replica_names_the_unreachable_server() {
     let (mut world, pg, epoch) = three();
     let silent = proto::Proposal { unheard_device_id: 2, ..proposal(pg, epoch, &[(1, 1)], 1) };
     let said = |world: &World| {

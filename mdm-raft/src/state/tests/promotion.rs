@@ -29,7 +29,7 @@ fn tokens() -> Body {
 }
 
 /// Returns a placement group whose in-sync replica on SDS 1 is down, while the replica on SDS 2 is alive but stale.
-pub(super) fn away() -> (World, u32) {
+pub(super) fn in_sync_replica_down() -> (World, u32) {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     world.ok(create_sdc("c"));
@@ -45,8 +45,8 @@ pub(super) fn away() -> (World, u32) {
 }
 
 #[test]
-fn a_stale_copy_is_promoted_only_through_a_freeze_and_the_loss_is_named() {
-    let (mut world, pg) = away();
+fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
+    let (mut world, pg) = in_sync_replica_down();
     assert_eq!(world.refused(promote(&world, pg, 2)), ErrorCode::Precondition, "it is not frozen");
     world.ok(freeze(pg, 2));
     assert_eq!(world.pg(pg).config.primary, None);
@@ -91,8 +91,8 @@ fn a_stale_copy_is_promoted_only_through_a_freeze_and_the_loss_is_named() {
 }
 
 #[test]
-fn an_in_sync_copy_that_comes_back_in_time_ends_it() {
-    let (mut world, pg) = away();
+fn a_returning_in_sync_replica_cancels_the_promotion() {
+    let (mut world, pg) = in_sync_replica_down();
     world.ok(freeze(pg, 2));
     let late = promote(&world, pg, 2);
     world.ok(returned(1, 1, 1));
@@ -103,8 +103,8 @@ fn an_in_sync_copy_that_comes_back_in_time_ends_it() {
 }
 
 #[test]
-fn a_freeze_that_was_given_up_and_made_anew_is_waited_for_anew() {
-    let (mut world, pg) = away();
+fn a_renewed_freeze_restarts_the_wait() {
+    let (mut world, pg) = in_sync_replica_down();
     world.ok(freeze(pg, 2));
     let of_the_first = promote(&world, pg, 2);
     world.ok(freeze(pg, 2));
@@ -122,8 +122,8 @@ fn a_freeze_that_was_given_up_and_made_anew_is_waited_for_anew() {
 }
 
 #[test]
-fn what_need_not_or_cannot_be_promoted_is_refused() {
-    let (mut world, pg) = away();
+fn unnecessary_or_impossible_promotions_are_rejected() {
+    let (mut world, pg) = in_sync_replica_down();
     assert_eq!(world.refused(freeze(pg, 3)), ErrorCode::Precondition, "no copy there");
     assert_eq!(world.refused(freeze(pg, 1)), ErrorCode::Precondition, "not in service");
     assert_eq!(world.refused(freeze(999, 2)), ErrorCode::NotFound);
@@ -131,17 +131,17 @@ fn what_need_not_or_cannot_be_promoted_is_refused() {
     let (index, device) = (healthy.id.index.get(), healthy.replicas[0].get());
     assert_eq!(world.refused(freeze(index, device)), ErrorCode::Precondition, "nothing need be lost");
     world.ok(freeze(pg, 2));
-    assert!(!world.state.old_copies_are_dead(world.pg(pg)), "nobody knows what the old process does");
+    assert!(!world.state.old_replicas_are_dead(world.pg(pg)), "nobody knows what the old process does");
 }
 
 #[test]
-fn an_emptied_device_proves_that_its_old_copy_is_dead() {
-    let (mut world, pg) = away();
+fn an_emptied_device_proves_that_its_old_replica_is_dead() {
+    let (mut world, pg) = in_sync_replica_down();
     let Body::RegisterComponent(mut emptied) = register_sds(1, 11, 2) else { unreachable!() };
     emptied.devices[0].empty = true;
     world.ok(Body::RegisterComponent(emptied));
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
-    assert!(world.state.old_copies_are_dead(world.pg(pg)));
+    assert!(world.state.old_replicas_are_dead(world.pg(pg)));
     world.ok(freeze(pg, 2));
     world.ok(promote(&world, pg, 2));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);

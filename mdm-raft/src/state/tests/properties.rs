@@ -31,7 +31,7 @@ fn a_change_by_id_spares_the_volume_that_took_over_the_name() {
     world.ok(Body::Rename(proto::Rename { kind: kind.into(), name: "id:1".into(), new_name: "old".into() }));
     world.ok(create_volume("v", GIB));
     world.ok(delete(kind, "id:1"));
-    assert_eq!(world.state.event(world.said).unwrap().object, "volume old");
+    assert_eq!(world.state.event(world.last_revision).unwrap().object, "volume old");
     assert_eq!(world.refused(delete(kind, "id:1")), ErrorCode::NotFound);
     assert_eq!(world.refused(delete(proto::Object::Sdc, "id:4294967297")), ErrorCode::NotFound, "not sdc 1");
     assert_eq!(world.state.all_volumes().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["v"]);

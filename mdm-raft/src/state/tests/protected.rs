@@ -3,17 +3,17 @@
 use pflex_proto::ids::{DeviceId, Revision, SdsId};
 
 use super::{
-    leader::{and_one, lead, led_by, on, set, settle, words},
+    leader::{primaries_on, rejection_text, replicas_on, run_planner, set, settle, with_extra_sds},
     maintenance::{enter, exit},
     moves::{cancel, drain, rebalance},
-    rebuilds::{fill_all, fillable, filled},
+    rebuilds::{complete_all_resyncs, complete_resync, resyncable},
     recovery::restored,
     world::{GIB, POOL, World, create_pool, create_sds, create_volume, delete, lost, opened, register_sds, returned},
 };
 use crate::{
     command::{Body, ErrorCode, proto},
     state::model::{JobKind, JobState, Setting},
-    upkeep::{leads::Looks, maintenance},
+    upkeep::{leads::BalancerState, maintenance},
 };
 
 pub(super) fn protect(name: &str) -> Body {
@@ -21,23 +21,23 @@ pub(super) fn protect(name: &str) -> Body {
 }
 
 fn is_preparing(world: &World, n: u32) -> bool {
-    world.state.sds(SdsId(n)).unwrap().is_preparing()
+    world.state.sds(SdsId(n)).unwrap().is_preparing_maintenance()
 }
 
 fn all_drain(world: &World, n: u32) -> bool {
-    world.state.devices_of(SdsId(n)).all(|device| device.draining.is_some() && device.lent)
+    world.state.devices_of(SdsId(n)).all(|device| device.draining.is_some() && device.drain_is_temporary)
 }
 
 fn none_drains(world: &World, n: u32) -> bool {
-    world.state.devices_of(SdsId(n)).all(|device| device.draining.is_none() && !device.lent)
+    world.state.devices_of(SdsId(n)).all(|device| device.draining.is_none() && !device.drain_is_temporary)
 }
 
 #[test]
-fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
+fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
     for auto in [1, 0] {
-        let mut world = and_one(3);
-        let mut looks = Looks::default();
-        settle(&mut world, &mut looks);
+        let mut world = with_extra_sds(3);
+        let mut planner_state = BalancerState::default();
+        settle(&mut world, &mut planner_state);
         world.ok(set(Setting::RebalanceAuto, auto));
         world.ok(protect("s1"));
         assert!(is_preparing(&world, 1) && all_drain(&world, 1) && !world.state.is_in_maintenance(SdsId(1)));
@@ -45,18 +45,18 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         assert!(event.what.starts_with("is draining for protected maintenance: "), "{event:?}");
         let [why] = world.state.why("sds s1").try_into().unwrap();
         assert!(why.state == "being prepared for maintenance" && why.causes[1].what.contains("exit"), "{why:?}");
-        let held = on(&world, 1);
+        let held = replicas_on(&world, 1);
         let job = world.state.open_job(POOL, JobKind::Drain).unwrap();
-        assert_eq!(job.groups_left as usize, held);
+        assert_eq!(job.pgs_left as usize, held);
         // Repeating the command changes nothing.
         let since = world.state.sds(SdsId(1)).unwrap().protected;
         world.now += 1_000;
         world.ok(protect("s1"));
         assert_eq!(world.state.sds(SdsId(1)).unwrap().protected, since);
 
-        settle(&mut world, &mut looks);
-        assert!(world.state.is_in_maintenance(SdsId(1)) && on(&world, 1) == 0);
-        assert!(world.state.all_pgs().all(|pg| pg.is_whole() && pg.config.in_sync.len() == 2));
+        settle(&mut world, &mut planner_state);
+        assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
+        assert!(world.state.all_pgs().all(|pg| pg.is_fully_redundant() && pg.config.in_sync.len() == 2));
         assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing ever lacked a copy");
         let entered = world
             .state
@@ -69,11 +69,11 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         world.ok(lost(1, 1));
         assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing is missing");
         world.ok(register_sds(1, 11, 2));
-        assert_eq!(settle(&mut world, &mut looks), 0);
+        assert_eq!(settle(&mut world, &mut planner_state), 0);
         world.ok(exit("s1"));
         assert!(none_drains(&world, 1) && world.reloaded() == world.state);
-        settle(&mut world, &mut looks);
-        assert_eq!((on(&world, 1), led_by(&world, 1) > 0), (held, true), "it has its share again");
+        settle(&mut world, &mut planner_state);
+        assert_eq!((replicas_on(&world, 1), primaries_on(&world, 1) > 0), (held, true), "it has its share again");
         assert!(world.state.all_jobs().all(|job| job.is_finished()));
         let job = world.state.jobs_of(POOL).next_back().unwrap();
         assert_eq!(
@@ -85,16 +85,16 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
 
 /// The maintenance ends while the server is down, or the server fails again before any replica has returned.
 #[test]
-fn what_left_comes_back_when_its_server_does_whatever_rebalance_auto_is() {
+fn replicas_return_with_their_server_regardless_of_rebalance_auto() {
     for (down_at_exit, auto) in [(true, 0), (true, 1), (false, 0), (false, 1)] {
-        let mut world = and_one(3);
-        let mut looks = Looks::default();
-        settle(&mut world, &mut looks);
+        let mut world = with_extra_sds(3);
+        let mut planner_state = BalancerState::default();
+        settle(&mut world, &mut planner_state);
         world.ok(set(Setting::RebalanceAuto, auto));
-        let held = on(&world, 1);
+        let held = replicas_on(&world, 1);
         world.ok(protect("s1"));
-        settle(&mut world, &mut looks);
-        assert_eq!(on(&world, 1), 0);
+        settle(&mut world, &mut planner_state);
+        assert_eq!(replicas_on(&world, 1), 0);
         if down_at_exit {
             world.ok(lost(1, 1));
         }
@@ -103,7 +103,7 @@ fn what_left_comes_back_when_its_server_does_whatever_rebalance_auto_is() {
             assert!(world.state.open_job(POOL, JobKind::Rebalance).is_some());
             world.ok(lost(1, 1));
         }
-        settle(&mut world, &mut looks);
+        settle(&mut world, &mut planner_state);
         assert!(world.state.all_jobs().all(|job| job.is_finished()), "nothing waits for it");
         let [why] = world.state.why("device 1").try_into().unwrap();
         assert!(why.causes.iter().any(|cause| cause.what.contains("refilled once it is in service")), "{why:?}");
@@ -112,8 +112,8 @@ fn what_left_comes_back_when_its_server_does_whatever_rebalance_auto_is() {
         world.ok(register_sds(1, 11, 2));
         let job = world.state.open_job(POOL, JobKind::Rebalance).unwrap();
         assert_eq!(job.why, "refill after a protected maintenance");
-        settle(&mut world, &mut looks);
-        assert_eq!((on(&world, 1), world.state.device(DeviceId(1)).unwrap().owed), (held, false));
+        settle(&mut world, &mut planner_state);
+        assert_eq!((replicas_on(&world, 1), world.state.device(DeviceId(1)).unwrap().needs_refill), (held, false));
         assert!(world.state.all_jobs().all(|job| job.is_finished()) && world.reloaded() == world.state);
         world.ok(lost(1, 11));
         world.ok(register_sds(1, 12, 3));
@@ -122,32 +122,32 @@ fn what_left_comes_back_when_its_server_does_whatever_rebalance_auto_is() {
 }
 
 #[test]
-fn an_operator_who_ends_the_rebalance_ends_what_comes_back() {
-    let mut world = and_one(3);
-    let mut looks = Looks::default();
+fn cancelling_the_rebalance_cancels_the_refill() {
+    let mut world = with_extra_sds(3);
+    let mut planner_state = BalancerState::default();
     world.ok(protect("s1"));
-    settle(&mut world, &mut looks);
+    settle(&mut world, &mut planner_state);
     world.ok(exit("s1"));
     world.ok(rebalance("p", 0, true));
     world.ok(lost(1, 1));
     world.ok(register_sds(1, 11, 2));
-    settle(&mut world, &mut looks);
-    assert_eq!(on(&world, 1), 0);
+    settle(&mut world, &mut planner_state);
+    assert_eq!(replicas_on(&world, 1), 0);
 
     // A permanent drain clears the pending refill, even if the drain is then cancelled.
     world.ok(protect("s1"));
     world.ok(exit("s1"));
-    assert!(world.state.device(DeviceId(1)).unwrap().owed);
+    assert!(world.state.device(DeviceId(1)).unwrap().needs_refill);
     world.ok(drain("s1"));
     world.ok(cancel("s1"));
-    assert!(!world.state.device(DeviceId(1)).unwrap().owed);
+    assert!(!world.state.device(DeviceId(1)).unwrap().needs_refill);
 }
 
 #[test]
-fn it_is_refused_when_the_others_cannot_take_the_copies() {
+fn protected_maintenance_is_rejected_if_the_others_cannot_take_the_replicas() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    let why = words(&mut world, protect("s1"));
+    let why = rejection_text(&mut world, protect("s1"));
     assert!(why.contains("1 would be left") && why.ends_with("; add a server first"), "{why}");
     assert!(none_drains(&world, 1) && !is_preparing(&world, 1), "a refusal changes nothing");
     world.ok(enter("s1"));
@@ -157,30 +157,30 @@ fn it_is_refused_when_the_others_cannot_take_the_copies() {
     world.ok(create_volume("v", GIB));
     let used = vec![proto::PoolUse { pool_id: POOL.get(), bytes: 21 * GIB }];
     let full = proto::EnterMaintenance { name: "s1".into(), protected: true, used, prepared: false };
-    assert!(words(&mut world, Body::EnterMaintenance(full)).contains("stores 21 GiB"));
+    assert!(rejection_text(&mut world, Body::EnterMaintenance(full)).contains("stores 21 GiB"));
     // A server in maintenance is no target for the replicas.
     world.ok(enter("s3"));
-    assert!(words(&mut world, protect("s1")).contains("1 would be left"));
+    assert!(rejection_text(&mut world, protect("s1")).contains("1 would be left"));
     // A server in ordinary maintenance keeps its replicas, so it cannot switch to protected maintenance.
-    assert!(words(&mut world, protect("s3")).contains("replicas; run `pflex sds maintenance exit` first"));
+    assert!(rejection_text(&mut world, protect("s3")).contains("replicas; run `pflex sds maintenance exit` first"));
     assert_eq!(world.refused(protect("s9")), ErrorCode::NotFound);
 }
 
 #[test]
-fn exit_ends_it_at_any_time_and_what_has_moved_comes_back() {
-    let mut world = and_one(3);
-    let mut looks = Looks::default();
-    settle(&mut world, &mut looks);
-    let held = on(&world, 1);
+fn exit_works_at_any_time_and_moved_replicas_return() {
+    let mut world = with_extra_sds(3);
+    let mut planner_state = BalancerState::default();
+    settle(&mut world, &mut planner_state);
+    let held = replicas_on(&world, 1);
     world.ok(protect("s1"));
-    assert!(lead(&mut world, &mut looks) > 0);
-    let first = fillable(&world)[0];
-    filled(&mut world, first);
+    assert!(run_planner(&mut world, &mut planner_state) > 0);
+    let first = resyncable(&world)[0];
+    complete_resync(&mut world, first);
     world.ok(exit("s1"));
     assert!(none_drains(&world, 1) && !is_preparing(&world, 1));
-    assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none() && pg.is_whole()));
-    settle(&mut world, &mut looks);
-    assert_eq!(on(&world, 1), held);
+    assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none() && pg.is_fully_redundant()));
+    settle(&mut world, &mut planner_state);
+    assert_eq!(replicas_on(&world, 1), held);
     // A late command from the leader does not enter maintenance.
     let late = proto::EnterMaintenance { name: "s1".into(), protected: true, prepared: true, used: Vec::new() };
     assert_eq!(world.refused(Body::EnterMaintenance(late)), ErrorCode::Stale);
@@ -188,67 +188,67 @@ fn exit_ends_it_at_any_time_and_what_has_moved_comes_back() {
 }
 
 #[test]
-fn a_server_that_is_lost_while_it_is_prepared_is_given_up_at_once_and_may_be_hurried() {
-    let mut world = and_one(3);
-    let mut looks = Looks::default();
-    settle(&mut world, &mut looks);
+fn a_server_that_fails_while_preparing_is_rebuilt_at_once_and_may_enter_early() {
+    let mut world = with_extra_sds(3);
+    let mut planner_state = BalancerState::default();
+    settle(&mut world, &mut planner_state);
     world.ok(protect("s1"));
     world.ok(lost(1, 1));
     // `rebuild.delay_ms` does not apply, because the replicas were to move anyway.
-    settle(&mut world, &mut looks);
-    assert!(world.state.is_in_maintenance(SdsId(1)) && on(&world, 1) == 0);
+    settle(&mut world, &mut planner_state);
+    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
 
     // An operator who cannot wait enters ordinary maintenance, which keeps the remaining replicas in place.
-    let mut world = and_one(3);
+    let mut world = with_extra_sds(3);
     world.ok(protect("s1"));
     world.ok(enter("s1"));
-    assert!(world.state.is_in_maintenance(SdsId(1)) && on(&world, 1) > 0);
-    assert_eq!(settle(&mut world, &mut looks), 0);
+    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) > 0);
+    assert_eq!(settle(&mut world, &mut planner_state), 0);
     world.ok(exit("s1"));
     assert!(none_drains(&world, 1));
 }
 
 #[test]
-fn a_drain_for_good_and_a_protected_maintenance_are_apart() {
-    let mut world = and_one(3);
-    let mut looks = Looks::default();
-    settle(&mut world, &mut looks);
+fn a_permanent_drain_is_independent_of_protected_maintenance() {
+    let mut world = with_extra_sds(3);
+    let mut planner_state = BalancerState::default();
+    settle(&mut world, &mut planner_state);
     world.ok(protect("s1"));
-    assert!(words(&mut world, cancel("s1")).contains("end that with `pflex sds maintenance exit`"));
+    assert!(rejection_text(&mut world, cancel("s1")).contains("end that with `pflex sds maintenance exit`"));
     // A permanent drain started meanwhile outlasts the maintenance.
     world.ok(drain("s1"));
-    settle(&mut world, &mut looks);
+    settle(&mut world, &mut planner_state);
     world.ok(exit("s1"));
-    settle(&mut world, &mut looks);
-    assert_eq!((on(&world, 1), world.state.is_draining(DeviceId(1))), (0, true));
+    settle(&mut world, &mut planner_state);
+    assert_eq!((replicas_on(&world, 1), world.state.is_draining(DeviceId(1))), (0, true));
     world.ok(cancel("s1"));
 
     // The reverse order, with the permanent drain cancelled midway.
-    settle(&mut world, &mut looks);
+    settle(&mut world, &mut planner_state);
     world.ok(drain("s1"));
     world.ok(protect("s1"));
     world.ok(cancel("s1"));
     assert!(all_drain(&world, 1), "it is wanted empty still");
-    settle(&mut world, &mut looks);
+    settle(&mut world, &mut planner_state);
     assert!(world.state.is_in_maintenance(SdsId(1)));
     // A device added during the maintenance receives no replicas until it ends.
     let Body::RegisterComponent(mut start) = register_sds(1, 1, 1) else { unreachable!() };
     start.devices.push(opened(101, 1));
     world.ok(Body::RegisterComponent(start));
     assert!(all_drain(&world, 1));
-    assert_eq!(settle(&mut world, &mut looks), 0);
+    assert_eq!(settle(&mut world, &mut planner_state), 0);
     world.ok(exit("s1"));
     assert!(none_drains(&world, 1));
     world.ok(rebalance("p", 0, true));
 }
 
 #[test]
-fn a_pool_without_volumes_and_a_server_without_copies_wait_for_nobody() {
+fn an_empty_pool_or_server_enters_at_once() {
     let mut world = World::with_sds(3);
     world.ok(protect("s1"));
-    assert!(world.state.is_in_maintenance(SdsId(1)) && on(&world, 1) == 0, "its groups are placed anew");
+    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0, "its groups are placed anew");
     world.ok(exit("s1"));
-    assert!(on(&world, 1) > 0 && world.state.open_job(POOL, JobKind::Rebalance).is_none());
+    assert!(replicas_on(&world, 1) > 0 && world.state.open_job(POOL, JobKind::Rebalance).is_none());
     world.ok(create_sds("s4"));
     world.ok(protect("s4"));
     assert!(world.state.is_in_maintenance(SdsId(4)));
@@ -271,14 +271,14 @@ fn a_pool_without_volumes_and_a_server_without_copies_wait_for_nobody() {
     }));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
     world.ok(protect("s1"));
-    let mut looks = Looks::default();
-    settle(&mut world, &mut looks);
+    let mut planner_state = BalancerState::default();
+    settle(&mut world, &mut planner_state);
     assert!(world.state.is_in_maintenance(SdsId(1)) && world.state.all_pgs().all(|pg| pg.config.in_sync.len() == 1));
 }
 
 #[test]
 fn a_restored_cluster_goes_on_preparing_when_its_recovery_is_over() {
-    let mut world = and_one(3);
+    let mut world = with_extra_sds(3);
     world.ok(protect("s1"));
     let mut back = restored(&world.state.dump());
     assert!(is_preparing(&back, 1) && maintenance::commands(&back.state).is_empty());
@@ -287,6 +287,6 @@ fn a_restored_cluster_goes_on_preparing_when_its_recovery_is_over() {
     assert!(none_drains(&back, 1));
     world.ok(lost(1, 1));
     world.ok(returned(1, 1, 1));
-    fill_all(&mut world);
+    complete_all_resyncs(&mut world);
     assert!(is_preparing(&world, 1), "a loss in between changes nothing");
 }

@@ -10,12 +10,12 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::cuts::{abandon, begin, end, retry};
-use super::homes::move_copies;
-use super::joining::{create_join_token, join, make_authority};
-use super::leads::move_leads;
+use super::homes::move_replicas;
+use super::joining::{create_ca, create_join_token, join};
+use super::leads::transfer_primaries;
 use super::maintenance::{enter, exit};
 use super::moves::{cancel, drain, drain_device, move_live, rebalance};
-use super::policies::{delete_policy, follow, set_policy};
+use super::policies::{assign_policy, delete_policy, set_policy};
 use super::protected::protect;
 use super::refused::refuse;
 use super::secrets::{drop_old, rotate, sign};
@@ -23,20 +23,20 @@ use super::snapshots::{clone, protect as protect_snapshot, thaw};
 use super::topology::{assign, create_fault_set, rename};
 use super::users::{change_user, create_key, create_user, delete_user, open_login};
 use super::world::{
-    GIB, World, create_pool, create_sdc, create_volume, delete, double, judge, lost, map, opened, register_sdc,
-    returned, unmap,
+    GIB, World, batch_verdicts, create_pool, create_sdc, create_volume, delete, lost, map, opened, register_sdc,
+    returned, split_pgs, unmap,
 };
 use crate::{
     command::{Answer, Body, Request, proto},
     testing::{Seeds, rng},
-    upkeep::{homes::Homeless, leads::Looks, moves::Moving},
+    upkeep::{homes::RebuildInputs, leads::BalancerState, moves::MoveInputs},
 };
 
 const STEPS: usize = 250;
 
 /// The generator's record of earlier commands, used to repeat them late or with errors.
 #[derive(Default)]
-struct Memory {
+struct GeneratorState {
     /// Process and incarnation of each SDS's last start.
     starts: BTreeMap<u8, (u8, u64)>,
     /// The session's client id and next sequence number.
@@ -54,7 +54,7 @@ fn name(rng: &mut ChaCha8Rng, prefix: &str, n: u32) -> String {
     format!("{prefix}{}", rng.random_range(1..=n))
 }
 
-fn start_sds(rng: &mut ChaCha8Rng, memory: &mut Memory) -> Body {
+fn start_sds(rng: &mut ChaCha8Rng, memory: &mut GeneratorState) -> Body {
     let n = rng.random_range(1..=5_u8);
     let (process, incarnation) = memory.starts.get(&n).copied().unwrap_or((0, 0));
     // Mostly a proper restart; now and then a retry or a process with an old incarnation.
@@ -85,7 +85,7 @@ fn start_sds(rng: &mut ChaCha8Rng, memory: &mut Memory) -> Body {
     })
 }
 
-fn a_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
+fn random_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     let pgs: Vec<_> = world.state.all_pgs().collect();
     let pg = *pgs.choose(rng)?;
     let primary = pg.config.primary.and_then(|device| pg.config.member(device))?;
@@ -138,11 +138,11 @@ fn a_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
 }
 
 /// Generates a user, login, API key or join command.
-fn a_person(rng: &mut ChaCha8Rng, world: &World) -> Body {
+fn random_user_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let who = name(rng, "u", 3);
     let id = world.state.user_by_name(&who).map_or(rng.random_range(0..2), |user| user.id.0);
     match rng.random_range(0..10_u32) {
-        8..=9 => a_joiner(rng, world),
+        8..=9 => random_join_command(rng, world),
         0..=1 => create_user(&who, proto::Role::Operator),
         2 => change_user(&who, proto::ChangeUser { disabled: Some(rng.random_bool(0.5)), ..Default::default() }),
         3 => delete_user(&who),
@@ -153,21 +153,21 @@ fn a_person(rng: &mut ChaCha8Rng, world: &World) -> Body {
 }
 
 /// Generates a CA rotation, a join token, or a join with the newest token.
-fn a_joiner(rng: &mut ChaCha8Rng, world: &World) -> Body {
+fn random_join_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let parts = [proto::Part::Mdm, proto::Part::Sds, proto::Part::Sdc];
     let part = *parts.choose(rng).expect("there are three");
     let newest = world.state.all_join_tokens().next_back().map_or(1, |token| token.id.0);
     match rng.random_range(0..8_u32) {
-        0 => make_authority(world.state.authorities().next_back().map_or(1, |newest| newest.generation.0 + 1)),
+        0 => create_ca(world.state.trusted_cas().next_back().map_or(1, |newest| newest.generation.0 + 1)),
         1..=3 => create_join_token(part, ""),
         _ => join(newest, part, "", rng.random_range(0..3)),
     }
 }
 
 /// Generates a PG split: usually the next count while checks stay cheap, sometimes the current or an invalid one.
-fn a_doubling(rng: &mut ChaCha8Rng, world: &World) -> Body {
+fn random_split(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let now = world.state.pool_by_name("p").map_or(8, |pool| pool.pg_count);
-    double(match rng.random_range(0..4_u32) {
+    split_pgs(match rng.random_range(0..4_u32) {
         0 => now,
         1 => rng.random_range(0..100),
         _ if now < 32 => now * 2,
@@ -176,7 +176,7 @@ fn a_doubling(rng: &mut ChaCha8Rng, world: &World) -> Body {
 }
 
 /// Generates a secret rotation step: usually the one that is due, sometimes another.
-fn a_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
+fn random_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let due = match (world.state.next_key(), world.state.retiring_key()) {
         (Some(key), _) => sign(key.get()),
         (None, Some((old, _))) => drop_old(old.get()),
@@ -191,9 +191,9 @@ fn a_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
 }
 
 /// Generates moves of lost replicas: usually the leader's plan, sometimes an invalid or stale move.
-fn a_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
+fn random_rebuild_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     let later = LogTime(world.now + rng.random_range(0..1_200_000_u64));
-    let planned = Homeless::all(&world.state, later).first().and_then(Homeless::command);
+    let planned = RebuildInputs::all(&world.state, later).first().and_then(RebuildInputs::command);
     if planned.is_some() && rng.random_bool(0.7) {
         return planned;
     }
@@ -205,20 +205,20 @@ fn a_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
         from_device_id: pg.replicas.choose(rng)?.get(),
         to_device_id: rng.random_range(1..=10),
     };
-    Some(move_copies(vec![step]))
+    Some(move_replicas(vec![step]))
 }
 
 /// Returns the moves that a leader would plan after all servers have been up for an hour.
 fn planned_move(world: &World) -> Option<Body> {
     let later = LogTime(world.now + 3_600_000);
-    let mut looks = Looks::default();
-    looks.look(&world.state, LogTime(world.now));
-    looks.look(&world.state, later);
-    Moving::all(&world.state, &looks, later).first().and_then(|pool| pool.command().0)
+    let mut planner_state = BalancerState::default();
+    planner_state.refresh(&world.state, LogTime(world.now));
+    planner_state.refresh(&world.state, later);
+    MoveInputs::all(&world.state, &planner_state, later).first().and_then(|pool| pool.command().0)
 }
 
 /// Generates a live replica move: usually planned, otherwise random. Planning is costly, so it runs only when used.
-fn a_live_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
+fn random_live_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     if rng.random_bool(0.7)
         && let Some(planned) = planned_move(world)
     {
@@ -237,7 +237,7 @@ fn a_live_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
 }
 
 /// Generates an operator's drain, cancel or rebalance command.
-fn a_drain(rng: &mut ChaCha8Rng) -> Body {
+fn random_drain(rng: &mut ChaCha8Rng) -> Body {
     match rng.random_range(0..8_u32) {
         0..=1 => drain(&name(rng, "s", 5)),
         2 => drain_device(rng.random_range(1..=8)),
@@ -247,7 +247,7 @@ fn a_drain(rng: &mut ChaCha8Rng) -> Body {
 }
 
 /// Generates a primary transfer: usually valid, sometimes not.
-fn a_lead(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
+fn random_primary_transfer(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     let pgs: Vec<_> = world.state.all_pgs().collect();
     let pg = *pgs.choose(rng)?;
     let to = match pg.config.in_sync.choose(rng) {
@@ -255,11 +255,15 @@ fn a_lead(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
         _ => rng.random_range(1..=10),
     };
     let epoch = pg.config.epoch.get() - u64::from(rng.random_bool(0.1));
-    Some(move_leads(vec![proto::LeadMove { index: pg.id.index.get(), expected_epoch: epoch, to_device_id: to }]))
+    Some(transfer_primaries(vec![proto::LeadMove {
+        index: pg.id.index.get(),
+        expected_epoch: epoch,
+        to_device_id: to,
+    }]))
 }
 
 /// Generates the verdicts of one failure detection scan, some of them wrong, stale or duplicated.
-fn a_look(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
+fn random_verdicts(rng: &mut ChaCha8Rng, memory: &GeneratorState) -> Body {
     let verdicts: Vec<Body> = (0..rng.random_range(1..=5))
         .map(|_| {
             let n = rng.random_range(1..=6_u8);
@@ -268,11 +272,11 @@ fn a_look(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
             if rng.random_bool(0.5) { lost(n, process) } else { returned(n, process, incarnation) }
         })
         .collect();
-    judge(verdicts)
+    batch_verdicts(verdicts)
 }
 
 /// Generates an SDS's refusal of its device.
-fn a_refusal(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
+fn random_device_refusal(rng: &mut ChaCha8Rng, memory: &GeneratorState) -> Body {
     let n = rng.random_range(1..=5_u8);
     let Body::RefuseDevice(mut refuse) = refuse(n, memory.starts.get(&n).map_or(0, |start| start.0)) else {
         unreachable!()
@@ -282,15 +286,19 @@ fn a_refusal(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
 }
 
 /// Generates a snapshot, clone or related command, usually for existing volumes and the open attempt.
-fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
+fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let volumes: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
     let snapshots: Vec<&str> = volumes.iter().copied().filter(|name| name.contains('@')).collect();
     let one =
         |rng: &mut ChaCha8Rng, from: &[&str]| from.choose(rng).map_or_else(|| name(rng, "v", 6), ToString::to_string);
-    let free = world.state.all_volumes().filter(|volume| !volume.frozen && volume.cut.is_none());
+    let free = world.state.all_volumes().filter(|volume| !volume.frozen && volume.barrier.is_none());
     let free: Vec<&str> = free.map(|volume| volume.name.as_str()).collect();
-    let open = world.state.all_cuts().map(|cut| (cut.id.0, cut.attempt, cut.void.is_some())).collect::<Vec<_>>();
-    let (cut, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));
+    let open = world
+        .state
+        .all_barriers()
+        .map(|barrier| (barrier.id.0, barrier.attempt, barrier.void.is_some()))
+        .collect::<Vec<_>>();
+    let (barrier, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));
     let attempt = attempt + u32::from(rng.random_bool(0.1));
     match rng.random_range(0..34_u32) {
         29 => super::relocation::begin_move(&one(rng, &free), ""),
@@ -301,10 +309,10 @@ fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
         28 => super::copies::set_copies(rng.random_range(1..=3)),
         20 => set_policy(&name(rng, "p", 2), rng.random_range(1..=3), &[rng.random_range(1..=2), 1]),
         21 if rng.random_bool(0.1) => delete_policy(&name(rng, "p", 2)),
-        21 => follow(&one(rng, &volumes), &name(rng, "p", 2)),
+        21 => assign_policy(&one(rng, &volumes), &name(rng, "p", 2)),
         22..=23 => {
             let due = super::policies::due(&world.state, LogTime(world.now));
-            due.choose(rng).cloned().unwrap_or_else(|| follow(&one(rng, &volumes), ""))
+            due.choose(rng).cloned().unwrap_or_else(|| assign_policy(&one(rng, &volumes), ""))
         }
         0..=6 => {
             let targets: Vec<_> = (0..rng.random_range(1..=3))
@@ -320,10 +328,10 @@ fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
             }
             Body::BeginCut(begin)
         }
-        7..=13 if void && rng.random_bool(0.9) => retry(cut, attempt),
-        7..=12 => end(cut, attempt),
-        13 => retry(cut, attempt),
-        14 => abandon(cut),
+        7..=13 if void && rng.random_bool(0.9) => retry(barrier, attempt),
+        7..=12 => end(barrier, attempt),
+        13 => retry(barrier, attempt),
+        14 => abandon(barrier),
         15 => clone(&one(rng, &snapshots), &name(rng, "v", 9)),
         16 => thaw(&one(rng, &snapshots)),
         17 if rng.random_bool(0.2) => protect_snapshot(&one(rng, &snapshots), rng.random_range(0..90_000)),
@@ -331,10 +339,10 @@ fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
     }
 }
 
-fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
+fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut GeneratorState) -> Body {
     // Drawn separately, so that seeds without snapshots keep their command sequences.
     if memory.snapshots && rng.random_bool(0.25) {
-        return a_snapshot(rng, world);
+        return random_snapshot_command(rng, world);
     }
     match rng.random_range(0..40_u32) {
         0..=4 => start_sds(rng, memory),
@@ -347,7 +355,7 @@ fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
             let (process, incarnation) = memory.starts.get(&n).copied().unwrap_or((0, 0));
             returned(n, process, incarnation)
         }
-        9..=13 => a_proposal(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
+        9..=13 => random_proposal(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
         14 => create_volume(&name(rng, "v", 6), rng.random_range(0..30_u64) * GIB),
         15 => map(&name(rng, "v", 6), &name(rng, "c", 3)),
         16 => unmap(&name(rng, "v", 6), &name(rng, "c", 3)),
@@ -407,7 +415,7 @@ fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
             sds_id: 1,
             uses: vec![proto::TokenUse { token_id: rng.random_range(1..=20), reads: 1, ..Default::default() }],
         }),
-        26 if rng.random_bool(0.2) => a_person(rng, world),
+        26 if rng.random_bool(0.2) => random_user_command(rng, world),
         26 if rng.random_bool(0.3) => {
             let servers = (1..=3).filter(|_| rng.random_bool(0.3)).collect::<Vec<_>>();
             super::reach::judge(rng.random_range(1..=3), &servers, &[1])
@@ -420,17 +428,17 @@ fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
             }],
         }),
         26 => Body::NoteBadTokens(super::bad_tokens::note(1, rng.random_range(0..3), rng.random_range(1..=3))),
-        23..=24 => a_look(rng, memory),
-        25 if rng.random_bool(0.5) => a_refusal(rng, memory),
-        25 => a_rotation(rng, world),
+        23..=24 => random_verdicts(rng, memory),
+        25 if rng.random_bool(0.5) => random_device_refusal(rng, memory),
+        25 => random_rotation(rng, world),
         29 if rng.random_bool(0.3) => protect(&name(rng, "s", 5)),
         29 => enter(&name(rng, "s", 5)),
         30 => exit(&name(rng, "s", 5)),
-        33..=34 => a_drain(rng),
-        35..=37 => a_live_move(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
-        38 => a_doubling(rng, world),
-        31..=32 => a_lead(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
-        27..=28 => a_move(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
+        33..=34 => random_drain(rng),
+        35..=37 => random_live_move(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
+        38 => random_split(rng, world),
+        31..=32 => random_primary_transfer(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
+        27..=28 => random_rebuild_move(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
         _ => {
             let n = rng.random_range(1..=5_u32);
             let fault_set = if n >= 4 { name(rng, "rack", 2) } else { String::new() };
@@ -440,21 +448,21 @@ fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
 }
 
 /// Applies a command, half of the time in a session, where a retry must return the same outcome and change nothing.
-fn say(rng: &mut ChaCha8Rng, world: &mut World, memory: &mut Memory, body: Body, seed: u64) {
+fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, memory: &mut GeneratorState, body: Body, seed: u64) {
     let Some((client, sequence)) = memory.client.filter(|_| rng.random_bool(0.5)) else {
-        world.say(body);
+        world.apply(body);
         return;
     };
     let low_water = sequence.saturating_sub(rng.random_range(0..4));
     let request = Request { client: client.into(), sequence: sequence.into(), low_water: low_water.into() };
-    let outcome = world.say_once(request, body.clone());
+    let outcome = world.apply_once(request, body.clone());
     memory.client = Some((client, sequence + 1));
     if rng.random_bool(0.3) {
         if memory.forgets {
-            world.forget(request);
+            world.drop_outcome(request);
         }
         let before = world.state.clone();
-        let retry = world.say_once(request, body.clone());
+        let retry = world.apply_once(request, body.clone());
         assert_eq!(retry, outcome, "seed {seed}: a retry answers as the first try did");
         let last = world.last.as_ref().expect("just applied");
         assert_eq!(last.rows.len(), 1, "seed {seed}: a retry writes only its position: {:?}", last.rows);
@@ -469,7 +477,7 @@ fn epochs(world: &World) -> BTreeMap<PgId, Epoch> {
 
 /// Returns the PGs with a move in progress, and each move's target.
 fn moving(world: &World) -> BTreeMap<PgId, DeviceId> {
-    world.state.all_pgs().filter_map(|pg| Some((pg.id, pg.newcomer()?))).collect()
+    world.state.all_pgs().filter_map(|pg| Some((pg.id, pg.move_target()?))).collect()
 }
 
 /// Returns whether a move to `to` has completed.
@@ -479,19 +487,19 @@ fn arrived(world: &World, id: PgId, to: &DeviceId) -> bool {
 
 /// Seeds that once broke an invariant:
 /// - placing a pool again gave a PG the same replicas in another order, at the same epoch.
-const FOUND_SOMETHING: [u64; 2] = [3_272_999_997_917_134_188, 15_987_741_648_490_182_168];
+const REGRESSION_SEEDS: [u64; 2] = [3_272_999_997_917_134_188, 15_987_741_648_490_182_168];
 /// Seeds in which a live replica moves. Only one seed in twenty does, so sixty random ones may all miss it.
-const MOVES_A_LIVING_COPY: [u64; 2] = [6_400_895_759_778_662_797, 12_453_840_752_613_937_716];
+const LIVE_MOVE_SEEDS: [u64; 2] = [6_400_895_759_778_662_797, 12_453_840_752_613_937_716];
 
 #[test]
-fn a_session_table_that_forgets_is_found_out() {
+fn a_session_table_that_drops_outcomes_is_detected() {
     for seed in 0..5 {
         let found = std::panic::catch_unwind(|| {
             let (mut rng, mut world) = (rng(seed), World::with_sds(4));
-            let mut memory = Memory { forgets: true, ..start(&mut world) };
+            let mut memory = GeneratorState { forgets: true, ..start(&mut world) };
             for _ in 0..STEPS {
                 let body = next(&mut rng, &world, &mut memory);
-                say(&mut rng, &mut world, &mut memory, body, seed);
+                apply_with_retry(&mut rng, &mut world, &mut memory, body, seed);
             }
         });
         let why = found.expect_err("it was not found");
@@ -510,16 +518,16 @@ fn tokens_verify(world: &World) -> bool {
 }
 
 #[test]
-fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
+fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
     let (mut conversations, mut rotations) = (0, 0);
     // Guard against a vacuous test: some runs must lose and rebuild replicas.
     let mut rebuilds = 0;
-    let (mut moves, mut arrivals, mut leads, mut rests, mut doublings) = (0, 0, 0, 0, 0);
+    let (mut moves, mut arrivals, mut leads, mut rests, mut splits) = (0, 0, 0, 0, 0);
     let (mut made, mut void) = (0, 0);
     // Every other run uses a writeback pool, which also tracks lost unflushed writes (S14).
     let policies = [proto::WritePolicy::Sync, proto::WritePolicy::Writeback];
     let found =
-        FOUND_SOMETHING.into_iter().chain(MOVES_A_LIVING_COPY).flat_map(|seed| policies.map(|policy| (seed, policy)));
+        REGRESSION_SEEDS.into_iter().chain(LIVE_MOVE_SEEDS).flat_map(|seed| policies.map(|policy| (seed, policy)));
     let policy_of = |seed: u64| policies[usize::from(!seed.is_multiple_of(2))];
     for (seed, policy) in found.chain(Seeds::half_fixed(62).map(|seed| (seed, policy_of(seed)))) {
         let mut rng = rng(seed);
@@ -527,7 +535,7 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
         let (mut world, mut twin) = (World::with_policy(4, policy), World::with_policy(4, policy));
         let (mut memory, mut twin_memory) = (start(&mut world), start(&mut twin));
         // Half of the runs take snapshots, under both write policies.
-        let snapshots = seed & 2 != 0 && !FOUND_SOMETHING.iter().chain(&MOVES_A_LIVING_COPY).any(|old| *old == seed);
+        let snapshots = seed & 2 != 0 && !REGRESSION_SEEDS.iter().chain(&LIVE_MOVE_SEEDS).any(|old| *old == seed);
         (memory.snapshots, twin_memory.snapshots) = (snapshots, snapshots);
         for step in 0..STEPS {
             let before = epochs(&world);
@@ -536,16 +544,20 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
             let body = next(&mut rng, &world, &mut memory);
             let (lead, twice) = (matches!(body, Body::MoveLeads(_)), matches!(body, Body::DoubleGroups(_)));
             let (is_move, rest) = (matches!(body, Body::MoveCopies(_)), matches!(body, Body::EnterMaintenance(_)));
-            let cuts = world.state.all_cuts().filter(|cut| cut.void.is_none()).count();
+            let barriers = world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count();
             let ends = matches!(body, Body::EndCut(_));
-            say(&mut rng, &mut world, &mut memory, body, seed);
-            void += usize::from(!ends && world.state.all_cuts().filter(|cut| cut.void.is_none()).count() < cuts);
-            made += usize::from(ends && world.state.all_cuts().filter(|cut| cut.void.is_none()).count() < cuts);
+            apply_with_retry(&mut rng, &mut world, &mut memory, body, seed);
+            void += usize::from(
+                !ends && world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
+            );
+            made += usize::from(
+                ends && world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
+            );
             let events = &world.last.as_ref().expect("just applied").events;
             moves += usize::from(is_move && !events.is_empty());
             arrivals += on_their_way.iter().filter(|(id, to)| arrived(&world, **id, to)).count();
             leads += usize::from(lead && !events.is_empty());
-            doublings += usize::from(twice && !events.is_empty());
+            splits += usize::from(twice && !events.is_empty());
             rests += usize::from(rest && !events.is_empty());
             assert!(tokens_verify(&world), "seed {seed}, step {step}: a live token has no secret");
             for (pg, epoch) in epochs(&world) {
@@ -559,7 +571,7 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
 
             twin.now += twin_rng.random_range(0..5_000_u64);
             let body = next(&mut twin_rng, &twin, &mut twin_memory);
-            say(&mut twin_rng, &mut twin, &mut twin_memory, body, seed);
+            apply_with_retry(&mut twin_rng, &mut twin, &mut twin_memory, body, seed);
             let _ = twin_rng.random_bool(0.1);
             rebuilds = rebuilds.max(world.state.all_jobs().len());
         }
@@ -568,7 +580,7 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
         assert!(world.state == twin.state && world.store == twin.store, "seed {seed}: the same log, another state");
     }
     println!(
-        "{moves} moves, {arrivals} arrivals, {leads} leads, {rests} rests, {doublings} doublings, {rebuilds} rebuilds"
+        "{moves} moves, {arrivals} arrivals, {leads} leads, {rests} rests, {splits} doublings, {rebuilds} rebuilds"
     );
     println!("{rotations} rotations of the secret in {conversations} conversations");
     assert!(rotations > 0 || conversations < 50, "no rotation ever came to its end");
@@ -576,15 +588,15 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
     assert!(arrivals > 0 || conversations < 50, "no living copy ever moved");
     assert!(leads > 0 || conversations < 50, "no lead ever moved");
     assert!(rests > 0 || conversations < 50, "no SDS ever entered maintenance");
-    assert!(doublings > 0 || conversations < 50, "no groups ever doubled");
+    assert!(splits > 0 || conversations < 50, "no groups ever doubled");
     assert!(rebuilds > 1 || conversations < 50, "no conversation had two rebuilds");
     println!("{made} cuts ended well, {void} attempts became void or were given up");
     assert!(made > 10 && void > 10 || conversations < 50, "snapshots were hardly ever taken");
 }
 
-fn start(world: &mut World) -> Memory {
+fn start(world: &mut World) -> GeneratorState {
     let answer = world.ok(Body::OpenClientSession(proto::OpenClientSession { name: "random".into(), user_id: 0 }));
     let Answer::SessionOpened(opened) = answer else { panic!("{answer:?}") };
     let starts = (1..=4).map(|n| (n, (n, 1))).collect();
-    Memory { client: Some((opened.client_id, 1)), processes: 10, starts, ..Memory::default() }
+    GeneratorState { client: Some((opened.client_id, 1)), processes: 10, starts, ..GeneratorState::default() }
 }

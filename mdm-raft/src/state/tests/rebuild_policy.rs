@@ -19,7 +19,7 @@ fn policy(world: &World, pool: &str) -> RebuildPolicy {
 }
 
 #[test]
-fn what_is_given_changes_and_the_rest_stays_for_one_pool_or_all() {
+fn only_the_given_fields_change_for_one_pool_or_all() {
     let mut world = World::with_sds(3);
     world.ok(create_pool("q", 2, 8));
     world.ok(set(|set| (set.pool, set.mode, set.concurrency) = ("q".into(), Some(2), Some(4))));

@@ -29,18 +29,18 @@ fn waits(world: &World) -> Vec<String> {
     world.state.rebuild_waits_for(POOL, LogTime(world.now))
 }
 
-fn told(job: &Job) -> (JobState, u32, u64) {
-    (job.state, job.groups_left, job.groups_done)
+fn progress(job: &Job) -> (JobState, u32, u64) {
+    (job.state, job.pgs_left, job.pgs_done)
 }
 
 /// Returns the PGs that have a primary and a replica to resync.
-pub(super) fn fillable(world: &World) -> Vec<PgId> {
+pub(super) fn resyncable(world: &World) -> Vec<PgId> {
     let groups = world.state.all_pgs().filter(|pg| pg.config.primary.is_some());
     groups.filter(|pg| world.state.joiners(pg).next().is_some()).map(|pg| pg.id).collect()
 }
 
 /// Completes a PG's resyncs: its primary proposes all joining replicas.
-pub(super) fn filled(world: &mut World, id: PgId) {
+pub(super) fn complete_resync(world: &mut World, id: PgId) {
     world.activate_all();
     let pg = world.state.pg(id).unwrap();
     let primary = *pg.config.member(pg.config.primary.unwrap()).unwrap();
@@ -64,24 +64,24 @@ pub(super) fn filled(world: &mut World, id: PgId) {
     assert!(result.accepted, "{}", result.why);
 }
 
-pub(super) fn fill_all(world: &mut World) {
-    for id in fillable(world) {
-        filled(world, id);
+pub(super) fn complete_all_resyncs(world: &mut World) {
+    for id in resyncable(world) {
+        complete_resync(world, id);
     }
 }
 
 fn event(world: &World) -> String {
-    world.state.event(world.said).map(|event| event.what.clone()).unwrap_or_default()
+    world.state.event(world.last_revision).map(|event| event.what.clone()).unwrap_or_default()
 }
 
 #[test]
-fn a_lost_server_opens_one_that_waits_for_it_and_is_done_when_all_groups_are_whole() {
+fn a_server_failure_opens_a_rebuild_that_ends_at_full_redundancy() {
     let mut world = three();
     world.now += 1_000;
     world.ok(lost(3, 3));
     let job = newest(&world);
     let groups = world.state.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(3))).count() as u32;
-    assert_eq!(told(&job), (JobState::Waiting, groups, 0));
+    assert_eq!(progress(&job), (JobState::Waiting, groups, 0));
     assert_eq!(waits(&world), ["server s3 is down; rebuild on other devices starts in 10m (rebuild.delay_ms)"]);
     assert_eq!(job.why, "sds s3: is down (silent for 3 s)");
     assert!(
@@ -89,30 +89,30 @@ fn a_lost_server_opens_one_that_waits_for_it_and_is_done_when_all_groups_are_who
         "{}",
         event(&world)
     );
-    assert_eq!(job.opened.revision, world.said);
-    let said = world.state.event(world.said).and_then(|event| event.told_of("pool p"));
+    assert_eq!(job.opened.revision, world.last_revision);
+    let said = world.state.event(world.last_revision).and_then(|event| event.for_object("pool p"));
     assert_eq!(said.map(|said| said.kind), Some("rebuild.begin"), "the pool's events have it");
 
     world.now += 5_000;
     world.ok(returned(3, 3, 1));
     let job = newest(&world);
-    assert_eq!(told(&job), (JobState::Running, groups, 0));
+    assert_eq!(progress(&job), (JobState::Running, groups, 0));
     assert!(waits(&world).is_empty());
     assert_eq!((job.since, job.eta_ms(LogTime(world.now))), (LogTime(world.now), None), "nothing is known of its pace");
     assert!(!event(&world).contains("rebuild"), "it is not begun twice: {}", event(&world));
 
-    let all = fillable(&world);
+    let all = resyncable(&world);
     for (n, id) in (1..).zip(&all) {
         world.now += 100;
-        filled(&mut world, *id);
+        complete_resync(&mut world, *id);
         let left = groups - n;
-        assert_eq!((newest(&world).groups_left, newest(&world).groups_done), (left, u64::from(n)));
+        assert_eq!((newest(&world).pgs_left, newest(&world).pgs_done), (left, u64::from(n)));
         if left > 0 {
             assert_eq!(newest(&world).eta_ms(LogTime(world.now)), Some(100 * u64::from(left)), "100 ms a group");
         }
     }
     let job = newest(&world);
-    assert_eq!(told(&job), (JobState::Done, 0, u64::from(groups)));
+    assert_eq!(progress(&job), (JobState::Done, 0, u64::from(groups)));
     assert_eq!(
         job.duration_ms(LogTime(world.now + 77)),
         5_000 + 100 * u64::from(groups),
@@ -133,7 +133,7 @@ fn nothing_is_written_where_nothing_changes() {
 }
 
 #[test]
-fn a_copy_that_lost_its_data_and_a_joiner_of_a_group_that_nobody_serves() {
+fn an_emptied_replica_is_rebuilt_and_a_joiner_waits_for_a_primary() {
     let mut world = three();
     let Body::RegisterComponent(mut emptied) = register_sds(1, 11, 2) else { unreachable!() };
     emptied.devices[0].empty = true;
@@ -153,29 +153,29 @@ fn a_copy_that_lost_its_data_and_a_joiner_of_a_group_that_nobody_serves() {
 
     world.ok(returned(2, 2, 1));
     world.ok(returned(3, 3, 1));
-    fill_all(&mut world);
+    complete_all_resyncs(&mut world);
     assert_eq!(newest(&world).state, JobState::Done);
 }
 
 #[test]
-fn a_group_hit_again_counts_again_and_less_is_never_done() {
+fn a_pg_that_degrades_again_counts_again_and_progress_never_decreases() {
     let mut world = three();
     world.ok(lost(3, 3));
     world.ok(returned(3, 3, 1));
-    let first = fillable(&world)[0];
-    filled(&mut world, first);
+    let first = resyncable(&world)[0];
+    complete_resync(&mut world, first);
     let before = newest(&world);
     world.ok(lost(3, 3));
     let job = newest(&world);
-    assert_eq!((job.id, job.groups_done, job.groups_left), (before.id, 1, before.groups_left + 1));
+    assert_eq!((job.id, job.pgs_done, job.pgs_left), (before.id, 1, before.pgs_left + 1));
     assert_eq!((job.state, job.done_before), (JobState::Waiting, 1));
     world.ok(returned(3, 3, 1));
-    fill_all(&mut world);
+    complete_all_resyncs(&mut world);
     assert_eq!(newest(&world).state, JobState::Done);
 }
 
 #[test]
-fn a_lost_device_of_a_living_server_is_named() {
+fn a_failed_device_of_an_active_server_is_named() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(Body::SdsLost(proto::SdsLost {
@@ -192,7 +192,7 @@ fn a_lost_device_of_a_living_server_is_named() {
 }
 
 #[test]
-fn each_pool_has_its_own_and_finished_ones_are_bounded() {
+fn each_pool_has_its_own_rebuild_and_finished_ones_are_bounded() {
     let mut world = three();
     world.ok(create_pool("empty", 2, 4));
     for _ in 0..MAX_JOBS_KEPT + 3 {
@@ -201,7 +201,7 @@ fn each_pool_has_its_own_and_finished_ones_are_bounded() {
         // Space the failures out, so that no readmission delay applies.
         world.now += 3_600_001;
         world.ok(returned(3, 3, 1));
-        fill_all(&mut world);
+        complete_all_resyncs(&mut world);
     }
     assert_eq!(world.state.jobs_of(POOL).count(), MAX_JOBS_KEPT);
     assert_eq!(world.state.jobs_of(POOL).next().unwrap().id, JobId(4), "the oldest went");
@@ -210,7 +210,7 @@ fn each_pool_has_its_own_and_finished_ones_are_bounded() {
 }
 
 #[test]
-fn a_deleted_pool_takes_its_rebuilds_along_and_one_placed_anew_is_whole() {
+fn a_deleted_pool_drops_its_rebuilds_and_a_newly_placed_one_needs_none() {
     let mut world = World::with_sds(3);
     world.ok(lost(3, 3));
     assert_eq!(newest(&world).state, JobState::Waiting);
@@ -226,7 +226,7 @@ fn a_deleted_pool_takes_its_rebuilds_along_and_one_placed_anew_is_whole() {
 }
 
 #[test]
-fn a_restored_cluster_keeps_them_and_they_wait_until_somebody_serves() {
+fn rebuilds_survive_a_restore_and_wait_for_primaries() {
     let mut world = three();
     world.ok(lost(3, 3));
     world.ok(returned(3, 3, 1));
@@ -234,12 +234,12 @@ fn a_restored_cluster_keeps_them_and_they_wait_until_somebody_serves() {
     assert_eq!(before.state, JobState::Running);
     let restored = restored(&world.state.dump());
     let job = newest(&restored);
-    assert_eq!((job.id, told(&job)), (before.id, (JobState::Waiting, before.groups_left, 0)));
+    assert_eq!((job.id, progress(&job)), (before.id, (JobState::Waiting, before.pgs_left, 0)));
     assert_eq!(waits(&restored), ["the cluster is recovering from a backup"]);
 }
 
 #[test]
-fn a_device_that_never_had_a_copy_changes_nothing() {
+fn a_device_without_replicas_opens_no_rebuild() {
     let mut world = three();
     let Body::RegisterComponent(mut two) = register_sds(1, 11, 2) else { unreachable!() };
     two.devices.push(opened(50, 1));

@@ -14,31 +14,31 @@ use crate::{
 
 /// A backup of three SDSs with a volume and placement group (PG) `pg`: primary on SDS 1, secondary on SDS 2. SDS 2 then
 /// leaves.
-struct Story {
+struct Scenario {
     before: World,
     /// Rows as of the backup.
     backup: Vec<StoredRow>,
     pg: u32,
 }
 
-fn two_left_after_the_backup() -> Story {
+fn two_left_after_the_backup() -> Scenario {
     let mut before = World::with_sds(3);
     before.ok(create_volume("v", GIB));
     let pg = before.pg_between(1, 2);
     let backup = before.state.dump();
     before.ok(lost(2, 2));
     assert_eq!(before.pg(pg).config.in_sync, [member(1, 1)]);
-    Story { before, backup, pg }
+    Scenario { before, backup, pg }
 }
 
 pub(super) fn restored(backup: &[StoredRow]) -> World {
-    let rows = backup.iter().filter(|row| crate::backup::is_kept(row.0)).cloned();
+    let rows = backup.iter().filter(|row| crate::backup::is_backed_up(row.0)).cloned();
     begun(&State::restored(rows, 1_800_000_000, [1; 32]).unwrap())
 }
 
 /// A cluster that 0.3.0 restored before the upgrade. Its late servers do not wait for one another.
 pub(super) fn restored_without_catalogs(backup: &[StoredRow]) -> World {
-    let rows = backup.iter().filter(|row| crate::backup::is_kept(row.0)).cloned();
+    let rows = backup.iter().filter(|row| crate::backup::is_backed_up(row.0)).cloned();
     let mut restored = State::restored(rows, 1_800_000_000, [1; 32]).unwrap();
     let cluster = Cluster { catalogs: None, ..restored.state.cluster().unwrap().clone() };
     restored.state.config.put(ConfigRow::Cluster(cluster));
@@ -59,7 +59,7 @@ pub(super) fn begun(restored: &RestoredState) -> World {
 
 /// Builds the report of device `n`, with the configuration in `known` of each PG that has a replica on it.
 pub(super) fn report(world: &World, known: &State, n: u8, process: u8, incarnation: u64) -> Body {
-    let groups = known.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(n.into()))).map(said).collect();
+    let groups = known.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(n.into()))).map(pg_report).collect();
     Body::ReportGroups(proto::ReportGroups {
         sds: format!("s{n}"),
         process_id: vec![process; 16],
@@ -77,7 +77,7 @@ pub(super) fn report(world: &World, known: &State, n: u8, process: u8, incarnati
     })
 }
 
-fn said(pg: &Pg) -> proto::GroupReport {
+fn pg_report(pg: &Pg) -> proto::GroupReport {
     proto::GroupReport {
         pool_id: pg.id.pool.get(),
         index: pg.id.index.get(),
@@ -103,8 +103,8 @@ pub(super) fn end(without: &[&str]) -> Body {
 }
 
 #[test]
-fn a_copy_that_left_after_the_backup_never_counts_as_in_sync() {
-    let Story { before, backup, pg } = two_left_after_the_backup();
+fn a_replica_that_left_after_the_backup_never_counts_as_in_sync() {
+    let Scenario { before, backup, pg } = two_left_after_the_backup();
     let stale = State::load(backup.iter().cloned()).unwrap();
     let mut world = restored(&backup);
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1), member(2, 1)], "the backup knows no better");
@@ -126,13 +126,13 @@ fn a_copy_that_left_after_the_backup_never_counts_as_in_sync() {
 }
 
 #[test]
-fn a_group_whose_only_copy_is_lost_stays_closed_and_says_so() {
-    let Story { before, backup, pg } = two_left_after_the_backup();
+fn a_pg_whose_only_replica_is_lost_stays_unavailable_and_says_so() {
+    let Scenario { before, backup, pg } = two_left_after_the_backup();
     let mut world = restored(&backup);
     // SDS 2 knows that it left the in-sync set.
     comes_back(&mut world, &before.state, 2);
     comes_back(&mut world, &before.state, 3);
-    let refused = world.say(end(&[]));
+    let refused = world.apply(end(&[]));
     let why = refused.error().unwrap().what.clone();
     assert!(why.contains("server s1 (devices 1) has not reported") && why.contains("--without s1"), "{why}");
     assert_eq!(world.refused(end(&["s2"])), ErrorCode::Precondition, "s2 is here");
@@ -153,9 +153,9 @@ fn a_group_whose_only_copy_is_lost_stays_closed_and_says_so() {
 }
 
 #[test]
-fn a_lost_copy_that_returns_and_had_left_does_not_count() {
+fn a_late_replica_that_had_left_its_pg_does_not_count() {
     // No report shows that SDS 2 left, and SDSs 1 and 2 are declared lost. Then SDS 2 returns and reports that it left.
-    let Story { before, backup, pg } = two_left_after_the_backup();
+    let Scenario { before, backup, pg } = two_left_after_the_backup();
     let stale = State::load(backup.iter().cloned()).unwrap();
     for mut world in [restored(&backup), restored_without_catalogs(&backup)] {
         comes_back(&mut world, &stale, 3);
@@ -176,8 +176,8 @@ fn a_lost_copy_that_returns_and_had_left_does_not_count() {
 }
 
 #[test]
-fn a_copy_that_lost_its_data_after_the_backup_does_not_count() {
-    let Story { backup, pg, .. } = two_left_after_the_backup();
+fn a_replica_emptied_after_the_backup_does_not_count() {
+    let Scenario { backup, pg, .. } = two_left_after_the_backup();
     let stale = State::load(backup.iter().cloned()).unwrap();
     let mut world = restored(&backup);
     comes_back(&mut world, &stale, 3);
@@ -192,7 +192,7 @@ fn a_copy_that_lost_its_data_after_the_backup_does_not_count() {
 }
 
 #[test]
-fn a_copy_that_lost_its_data_stays_out_over_restarts() {
+fn an_emptied_replica_stays_out_across_restarts() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let pg = world.pg_between(1, 2);
@@ -207,7 +207,7 @@ fn a_copy_that_lost_its_data_stays_out_over_restarts() {
 }
 
 #[test]
-fn a_device_and_a_pool_of_after_the_backup_are_known_again_or_named() {
+fn devices_and_pools_newer_than_the_backup_are_adopted_or_named() {
     let mut before = World::with_sds(2);
     let backup = before.state.dump();
     before.ok(super::world::create_pool("late", 2, 8));
@@ -222,7 +222,7 @@ fn a_device_and_a_pool_of_after_the_backup_are_known_again_or_named() {
     let mut world = restored(&backup);
     for (n, extra, id) in [(1_u8, 50_u8, 3_u32), (2, 60, 4)] {
         let Body::ReportGroups(known) = report(&world, &before.state, n, 20 + n, 3) else { unreachable!() };
-        let late = before.state.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(id))).map(said).collect();
+        let late = before.state.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(id))).map(pg_report).collect();
         world.ok(Body::ReportGroups(proto::ReportGroups {
             device_uuid: vec![extra; 16],
             device_id: id,
@@ -236,7 +236,7 @@ fn a_device_and_a_pool_of_after_the_backup_are_known_again_or_named() {
         world.ok(Body::RegisterComponent(start));
         assert_eq!(world.state.device(DeviceId(id)).unwrap().sds.get(), u32::from(n), "it keeps its id");
     }
-    assert_eq!(world.state.unknown_groups().count(), 8);
+    assert_eq!(world.state.unknown_pgs().count(), 8);
     let why = world.state.why("cluster");
     assert!(why[0].causes.iter().any(|cause| cause.what.contains("not in the backup")), "{why:?}");
     world.ok(end(&[]));
@@ -248,7 +248,7 @@ fn a_device_and_a_pool_of_after_the_backup_are_known_again_or_named() {
 
 /// A volume that was deleted after the backup reappears, and no device has its data.
 #[test]
-fn a_volume_of_which_nobody_has_data_says_so_until_it_is_mapped() {
+fn a_volume_without_data_is_flagged_until_it_is_mapped() {
     let mut before = World::with_sds(2);
     let volumes = ["kept", "deleted"].map(|name| {
         let Answer::Created(created) = before.ok(create_volume(name, GIB)) else { unreachable!() };
@@ -286,11 +286,11 @@ fn a_volume_of_which_nobody_has_data_says_so_until_it_is_mapped() {
 }
 
 #[test]
-fn nobody_is_removed_before_it_is_known_who_has_what() {
+fn nothing_is_removed_during_a_recovery() {
     let mut world = World::with_sds(3);
     world.ok(super::moves::drain("s3"));
     let mut back = restored(&world.state.dump());
-    assert_eq!(back.state.copies_on(DeviceId(3)), 0, "as far as the backup knows");
+    assert_eq!(back.state.replicas_on(DeviceId(3)), 0, "as far as the backup knows");
     assert_eq!(back.refused(super::world::delete(proto::Object::Sds, "s3")), ErrorCode::Precondition);
     assert_eq!(back.refused(Body::RemoveDevice(proto::RemoveDevice { device_id: 3 })), ErrorCode::Precondition);
     back.ok(end(&["s1", "s2", "s3"]));
@@ -298,8 +298,8 @@ fn nobody_is_removed_before_it_is_known_who_has_what() {
 }
 
 #[test]
-fn who_runs_on_registers_again_first() {
-    let Story { backup, .. } = two_left_after_the_backup();
+fn a_running_server_must_register_again() {
+    let Scenario { backup, .. } = two_left_after_the_backup();
     let mut world = restored(&backup);
     // The process from the backup still runs. Verdicts about it are rejected until it has reported and registered.
     assert_eq!(world.refused(super::world::returned(1, 1, 1)), ErrorCode::Precondition);
@@ -310,7 +310,7 @@ fn who_runs_on_registers_again_first() {
 
 /// S19: a heartbeat does not bring back a device that has not reported, whatever incarnation it names.
 #[test]
-fn a_device_that_has_not_reported_is_not_taken_back_by_a_beat() {
+fn a_heartbeat_does_not_readmit_a_device_that_has_not_reported() {
     let mut before = World::with_sds(3);
     let Body::RegisterComponent(mut two) = register_sds(1, 11, 2) else { unreachable!() };
     two.devices.push(opened(50, 1));
@@ -342,8 +342,8 @@ fn report_of(world: &World) -> proto::ReportGroups {
 
 /// `State::check` must reject a primary during a recovery.
 #[test]
-fn nobody_serves_during_a_recovery() {
-    let Story { before, backup, pg } = two_left_after_the_backup();
+fn no_pg_is_served_during_a_recovery() {
+    let Scenario { before, backup, pg } = two_left_after_the_backup();
     let mut world = restored(&backup);
     comes_back(&mut world, &before.state, 1);
     let id = world.pg(pg).id;

@@ -55,13 +55,13 @@ fn used(n: u8) -> World {
 }
 
 #[test]
-fn a_device_that_nobody_needs_begins_anew() {
+fn a_device_that_no_pg_needs_is_reinitialized() {
     let mut world = used(3);
     assert_eq!(world.refused(refuse(1, 1)), ErrorCode::Precondition, "it is in service");
     world.ok(start_without(1, 11));
     assert_eq!(world.refused(refuse(1, 1)), ErrorCode::Stale, "of a process that was replaced");
     assert_eq!(ask(&mut world, 1, 11), (true, String::new()));
-    let event = world.state.event(world.said).unwrap();
+    let event = world.state.event(world.last_revision).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("device.emptied", "device 1 of sds s1"));
     assert!(world.state.all_pgs().all(|pg| !pg.is_complete_on(DeviceId(1))), "it counts nowhere any more");
     let before = world.state.events_after(Revision(0)).count();
@@ -76,10 +76,10 @@ fn a_device_that_nobody_needs_begins_anew() {
 }
 
 #[test]
-fn two_servers_that_lose_the_same_thing_are_not_both_told_yes() {
+fn two_devices_with_the_last_replicas_are_not_both_reinitialized() {
     let mut world = used(2);
     // The site returns after a power loss. No failure was detected, so the state has both servers as alive.
-    world.primaries_wait = true;
+    world.manual_activation = true;
     world.ok(start_without(1, 11));
     let (empty, why_not) = ask(&mut world, 1, 11);
     assert!(
@@ -104,7 +104,7 @@ fn two_servers_that_lose_the_same_thing_are_not_both_told_yes() {
 }
 
 #[test]
-fn a_stale_copy_is_kept_as_long_as_nobody_serves_its_groups() {
+fn a_stale_replica_is_kept_while_its_pgs_have_no_primary() {
     let mut world = used(2);
     world.ok(lost(1, 1));
     world.ok(lost(2, 2));
@@ -116,7 +116,7 @@ fn a_stale_copy_is_kept_as_long_as_nobody_serves_its_groups() {
 }
 
 #[test]
-fn an_operator_may_give_up_what_is_needed() {
+fn an_operator_may_discard_a_needed_device() {
     let mut world = used(2);
     assert_eq!(world.refused(reset(9)), ErrorCode::NotFound);
     assert_eq!(world.refused(reset(1)), ErrorCode::Precondition, "it is in service");
@@ -125,7 +125,7 @@ fn an_operator_may_give_up_what_is_needed() {
     assert_eq!(world.refused(reset(1)), ErrorCode::Precondition, "its server has said nothing against it");
     assert!(!ask(&mut world, 1, 11).0);
     world.ok(reset(1));
-    let event = world.state.event(world.said).unwrap();
+    let event = world.state.event(world.last_revision).unwrap();
     assert_eq!((event.kind.as_str(), event.severity), ("device.reset", Severity::Critical));
     assert!(event.what.ends_with("8 placement groups had no other usable replica"), "{}", event.what);
     world.ok(start_without(1, 21));
@@ -138,7 +138,7 @@ fn an_operator_may_give_up_what_is_needed() {
 }
 
 #[test]
-fn what_cannot_be_read_is_named_and_is_no_matter_for_a_reset() {
+fn an_unreadable_device_is_named_and_cannot_be_reset() {
     let mut world = used(2);
     world.ok(start_without(1, 11));
     let Body::RefuseDevice(mut garbage) = refuse(1, 11) else { unreachable!() };
@@ -151,14 +151,14 @@ fn what_cannot_be_read_is_named_and_is_no_matter_for_a_reset() {
 }
 
 #[test]
-fn an_operator_goes_on_with_older_files_where_there_are_no_others() {
+fn an_operator_may_use_older_files_if_there_are_no_others() {
     let mut world = used(2);
-    world.primaries_wait = true;
+    world.manual_activation = true;
     world.ok(start_without(1, 11));
     world.ok(start_without(2, 12));
     assert!(!ask(&mut world, 1, 11).0, "nobody else has it");
     world.ok(Body::ResetDevice(proto::ResetDevice { device_id: 1, as_it_is: true }));
-    assert_eq!(world.state.event(world.said).unwrap().severity, Severity::Critical);
+    assert_eq!(world.state.event(world.last_revision).unwrap().severity, Severity::Critical);
     let Answer::DeviceRefused(answer) = world.ok(refuse(1, 11)) else { panic!("another answer") };
     assert!(answer.as_it_is && !answer.empty, "{answer:?}");
     assert!(world.reloaded() == world.state);

@@ -139,7 +139,7 @@ fn a_new_pool_takes_the_devices_that_have_none() {
 }
 
 #[test]
-fn a_client_is_counted_above_what_it_has_seen_itself() {
+fn a_clients_registration_count_exceeds_the_one_it_reports() {
     let mut world = World::new();
     world.ok(super::world::create_sdc("c"));
     let mut register = |process, registrations_seen| {

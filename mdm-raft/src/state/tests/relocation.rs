@@ -7,7 +7,7 @@ use pflex_proto::{
 };
 
 use super::{
-    cuts::{begin, end, retry, take},
+    cuts::{begin, end, retry, take_snapshots},
     promotion::{freeze, promote},
     reshaping::{restore, shrink},
     snapshots::{clone, delete_volume, refused, sees, thaw, volume},
@@ -21,7 +21,7 @@ use crate::{
         Body, ErrorCode,
         proto::{self, MoveStep},
     },
-    upkeep::cuts::{Cuts, Rounds},
+    upkeep::cuts::{BarrierCoordinator, MoveRounds},
 };
 
 pub(super) fn begin_move(volume: &str, pool: &str) -> Body {
@@ -43,18 +43,18 @@ fn moving(world: &World) -> Option<&Move> {
 }
 
 /// Commits the snapshot barrier of a round, on its second attempt.
-fn end_cut(world: &mut World) {
-    let cut = world.state.all_cuts().next().unwrap().id.0;
-    world.ok(retry(cut, 1));
-    world.ok(end(cut, 2));
+fn end_barrier(world: &mut World) {
+    let barrier = world.state.all_barriers().next().unwrap().id.0;
+    world.ok(retry(barrier, 1));
+    world.ok(end(barrier, 2));
     assert!(world.reloaded() == world.state);
 }
 
 /// Runs a migration from its first snapshot barrier to the switchover.
 pub(super) fn finish(world: &mut World) {
-    end_cut(world);
+    end_barrier(world);
     world.ok(advance(world, MoveStep::LastRound));
-    end_cut(world);
+    end_barrier(world);
     world.ok(advance(world, MoveStep::Switch));
 }
 
@@ -62,7 +62,7 @@ pub(super) fn finish(world: &mut World) {
 fn world() -> World {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     world.ok(clone("v@a", "c"));
     world.ok(create_pool("q", 1, 8));
     refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "needs devices in service on");
@@ -101,7 +101,7 @@ fn a_volume_moves_with_its_snapshots_and_without_its_clones() {
 fn a_flattened_clone_gets_what_it_shared_as_one_layer_of_its_own() {
     let mut world = world();
     world.ok(begin_move("c", ""));
-    end_cut(&mut world);
+    end_barrier(&mut world);
     assert_eq!(moving(&world).unwrap().copying, [LayerId(volume(&world, "c").head.get() - 1)].into());
     world.ok(cancel("c"));
     world.ok(begin_move("c", ""));
@@ -114,30 +114,30 @@ fn a_flattened_clone_gets_what_it_shared_as_one_layer_of_its_own() {
 #[test]
 fn a_volume_with_all_its_snapshots_can_still_move_and_shrink() {
     let mut world = world();
-    (1..126).for_each(|n| take(&mut world, &[("v", &format!("s{n}"))]));
+    (1..126).for_each(|n| take_snapshots(&mut world, &[("v", &format!("s{n}"))]));
     world.ok(begin_move("v", "q"));
     finish(&mut world);
     world.ok(shrink("v", 4096));
-    end_cut(&mut world);
+    end_barrier(&mut world);
     assert_eq!((volume(&world, "v").size.get(), volume(&world, "v@s125").pool.get()), (4096, 2));
 }
 
 #[test]
-fn the_leader_switches_only_after_a_last_round_that_every_group_has_copied() {
-    let (mut world, mut rounds) = (world(), Rounds::default());
+fn the_leader_switches_only_after_every_pg_has_copied_the_last_round() {
+    let (mut world, mut rounds) = (world(), MoveRounds::default());
     world.ok(begin_move("v", "q"));
-    end_cut(&mut world);
+    end_barrier(&mut world);
     let to_tree_id = moving(&world).unwrap().to_tree.get();
     let mut look = |world: &World, round, groups: u32, now| {
         let report =
             MoveProgress { to_tree_id, round, pg_count: 8, done_pgs: (0..groups).collect(), ..Default::default() };
-        rounds.look(&world.state, &[&report], LogTime(now))
+        rounds.poll(&world.state, &[&report], LogTime(now))
     };
     assert_eq!(look(&world, 1, 7, 0), []);
     assert_eq!(look(&world, 1, 8, 50), [advance(&world, MoveStep::LastRound)]);
     assert_eq!(look(&world, 1, 8, 900), [advance(&world, MoveStep::NextRound)]);
     world.ok(advance(&world, MoveStep::LastRound));
-    end_cut(&mut world);
+    end_barrier(&mut world);
     assert_eq!(look(&world, 1, 8, 1_000), [], "that is of the round before");
     assert_eq!(look(&world, 2, 8, 1_010), [advance(&world, MoveStep::Switch)]);
     assert_eq!(look(&world, 2, 7, 9_000), [advance(&world, MoveStep::Resume)]);
@@ -156,11 +156,11 @@ fn a_forced_promotion_in_the_new_pool_ends_a_move() {
     }
     assert!(moving(&world).is_some());
     world.ok(promote(&world, pg, 2));
-    assert!(moving(&world).is_none() && volume(&world, "c").cut.is_none());
+    assert!(moving(&world).is_none() && volume(&world, "c").barrier.is_none());
 }
 
 #[test]
-fn a_client_that_cannot_follow_keeps_its_volume_from_moving() {
+fn a_client_without_move_support_blocks_the_move() {
     let mut world = world();
     for body in [create_sdc("host"), register_sdc("host", 9), map("v", "host")] {
         world.ok(body);
@@ -171,15 +171,15 @@ fn a_client_that_cannot_follow_keeps_its_volume_from_moving() {
 }
 
 #[test]
-fn a_server_that_does_not_answer_the_last_cut_holds_io_for_seconds_and_only_once() {
-    let (mut world, mut rounds, mut cuts) = (world(), Rounds::default(), Cuts::default());
+fn an_unresponsive_server_pauses_io_at_the_last_barrier_briefly_and_once() {
+    let (mut world, mut rounds, mut barriers) = (world(), MoveRounds::default(), BarrierCoordinator::default());
     world.ok(begin_move("v", "q"));
-    end_cut(&mut world);
+    end_barrier(&mut world);
     let to_tree_id = moving(&world).unwrap().to_tree.get();
     let copied = MoveProgress { to_tree_id, round: 1, pg_count: 8, done_pgs: (0..8).collect(), ..Default::default() };
     let mut look = |world: &World, after_ms| {
         let now = LogTime(world.now + after_ms);
-        [cuts.look(&world.state, Revision(0), now).commands, rounds.look(&world.state, &[&copied], now)].concat()
+        [barriers.poll(&world.state, Revision(0), now).commands, rounds.poll(&world.state, &[&copied], now)].concat()
     };
     assert_eq!(look(&world, 0), [advance(&world, MoveStep::LastRound)]);
     world.ok(advance(&world, MoveStep::LastRound));

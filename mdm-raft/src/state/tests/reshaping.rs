@@ -3,7 +3,7 @@
 use pflex_proto::ids::{ByteOffset, ClientId, ClientSequence, LayerId};
 
 use super::{
-    cuts::{abandon, end, retry, take},
+    cuts::{abandon, end, retry, take_snapshots},
     snapshots::{delete_volume, refused, sees, thaw, volume},
     world::{GIB, World, create_sdc, create_volume, map},
 };
@@ -12,35 +12,40 @@ use crate::command::{
     proto::{self, CutOptions, CutPurpose},
 };
 
-fn asked(purpose: CutPurpose, volume: &str, name: &str, options: CutOptions) -> Body {
+fn request(purpose: CutPurpose, volume: &str, name: &str, options: CutOptions) -> Body {
     let targets = vec![proto::CutTarget { volume: volume.into(), name: name.into() }];
     Body::BeginCut(proto::BeginCut { purpose: purpose.into(), targets, options: Some(options) })
 }
 
 pub(super) fn restore(snapshot: &str, while_mapped: bool) -> Body {
-    asked(CutPurpose::Restore, "", "", CutOptions { snapshot: snapshot.into(), while_mapped, ..CutOptions::default() })
+    request(
+        CutPurpose::Restore,
+        "",
+        "",
+        CutOptions { snapshot: snapshot.into(), while_mapped, ..CutOptions::default() },
+    )
 }
 
 pub(super) fn shrink(volume: &str, size_bytes: u64) -> Body {
-    asked(CutPurpose::Shrink, volume, "", CutOptions { size_bytes, ..CutOptions::default() })
+    request(CutPurpose::Shrink, volume, "", CutOptions { size_bytes, ..CutOptions::default() })
 }
 
 fn begun(world: &mut World, body: Body) -> u64 {
-    let Answer::Created(cut) = world.ok(body) else { panic!("no cut") };
-    cut.id
+    let Answer::Created(barrier) = world.ok(body) else { panic!("no cut") };
+    barrier.id
 }
 
 fn done(world: &mut World, body: Body) {
-    let cut = begun(world, body);
-    world.ok(end(cut, 1));
+    let barrier = begun(world, body);
+    world.ok(end(barrier, 1));
 }
 
 /// Volume `v` of 2 GiB with the snapshots `a` and `b`.
 fn world() -> World {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", 2 * GIB));
-    take(&mut world, &[("v", "a")]);
-    take(&mut world, &[("v", "b")]);
+    take_snapshots(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "b")]);
     world
 }
 
@@ -51,14 +56,14 @@ fn a_restore_gives_content_and_size_and_keeps_what_was_there() {
     world.ok(create_sdc("c"));
     world.ok(map("v", "c"));
     refused(&mut world, restore("v@a", false), ErrorCode::InUse, "mapped read-write");
-    let cut = begun(&mut world, restore("v@a", true));
+    let barrier = begun(&mut world, restore("v@a", true));
     for disturbs in [delete_volume("v@a"), thaw("v@a")] {
         refused(&mut world, disturbs, ErrorCode::Precondition, "being restored from it");
     }
-    world.ok(retry(cut, 1));
+    world.ok(retry(barrier, 1));
     assert!(sees(&world, "v", "v@b"), "nothing changes before the end");
-    world.ok(end(cut, 2));
-    let safety = format!("v@before-restore.{cut}");
+    world.ok(end(barrier, 2));
+    let safety = format!("v@before-restore.{barrier}");
     assert!(sees(&world, "v", "v@a") && !sees(&world, "v", "v@b") && sees(&world, &safety, "v@b"));
     assert_eq!(["v", &safety].map(|name| volume(&world, name).size.get()), [2 * GIB, GIB]);
 }
@@ -72,8 +77,8 @@ fn a_shrink_hides_the_tail_from_its_volume_alone() {
     };
     refused(&mut world, shrink("v", 2 * GIB), ErrorCode::Precondition, "must be smaller");
     refused(&mut world, shrink("v@a", GIB), ErrorCode::Precondition, "cannot be resized");
-    let cut = begun(&mut world, shrink("v", GIB));
-    world.ok(abandon(cut));
+    let barrier = begun(&mut world, shrink("v", GIB));
+    world.ok(abandon(barrier));
     assert!(sees_tail(&world, "v") && volume(&world, "v").size.get() == 2 * GIB);
     done(&mut world, shrink("v", GIB));
     assert!(!sees_tail(&world, "v") && sees_tail(&world, "v@b"));
@@ -81,15 +86,15 @@ fn a_shrink_hides_the_tail_from_its_volume_alone() {
 }
 
 #[test]
-fn a_retry_hears_how_its_cut_ended_even_when_the_snapshot_is_gone() {
+fn a_retry_gets_the_barriers_result_even_after_the_snapshot_is_deleted() {
     let mut world = world();
     let Answer::SessionOpened(session) = world.ok(Body::OpenClientSession(Default::default())) else {
         panic!("no session")
     };
     let ask = |world: &mut World, sequence| {
         let (client, sequence) = (ClientId(session.client_id), ClientSequence(sequence));
-        let body = asked(CutPurpose::Snapshots, "v", "c", CutOptions::default());
-        world.say_once(Request { client, sequence, low_water: ClientSequence(1) }, body).result.unwrap()
+        let body = request(CutPurpose::Snapshots, "v", "c", CutOptions::default());
+        world.apply_once(Request { client, sequence, low_water: ClientSequence(1) }, body).result.unwrap()
     };
     let Answer::Created(first) = ask(&mut world, 1) else { panic!("no cut") };
     assert_eq!(ask(&mut world, 1), Answer::Created(first));
@@ -99,15 +104,15 @@ fn a_retry_hears_how_its_cut_ended_even_when_the_snapshot_is_gone() {
     let ended = world.ok(end(second.id, 1));
     world.ok(delete_volume("v@c"));
     assert_eq!(ask(&mut world, 2), ended);
-    assert_eq!(world.state.all_cuts().len(), 0);
+    assert_eq!(world.state.all_barriers().len(), 0);
 }
 
 #[test]
-fn snapshots_are_born_writable_or_protected_and_are_deleted_all_or_none() {
+fn snapshots_can_start_writable_or_protected_and_are_deleted_atomically() {
     let mut world = world();
-    let snapshot = |name, options| asked(CutPurpose::Snapshots, "v", name, options);
+    let snapshot = |name, options| request(CutPurpose::Snapshots, "v", name, options);
     done(&mut world, snapshot("plain", CutOptions { writable: true, plain_names: true, ..CutOptions::default() }));
-    assert!(!volume(&world, "plain").frozen && volume(&world, "plain").of == Some(volume(&world, "v").id));
+    assert!(!volume(&world, "plain").frozen && volume(&world, "plain").snapshot_of == Some(volume(&world, "v").id));
     refused(&mut world, restore("plain", false), ErrorCode::Precondition, "writable");
     done(&mut world, snapshot("kept", CutOptions { protect_for_ms: 60_000, ..CutOptions::default() }));
     let delete = |names: [&str; 2]| {

@@ -3,15 +3,15 @@
 use pflex_proto::ids::LogTime;
 
 use super::{
-    cuts::{abandon, begin, end, take},
-    policies::{delete_policy, follow, set_policy},
+    cuts::{abandon, begin, end, take_snapshots},
+    policies::{assign_policy, delete_policy, set_policy},
     snapshots::{delete_volume, volume},
     world::{GIB, World, create_volume, lost, returned},
 };
 use crate::{
     command::{Body, Command, SNAPSHOTS_VERSION, proto},
     state::model::Policy,
-    upkeep::schedules::{Clocks, Ledger, Scheduler, next_in_ms, prepare_change, retention},
+    upkeep::schedules::{Clocks, RunHistory, Scheduler, next_in_ms, prepare_change, retention},
 };
 
 const MINUTE: u64 = 60_000;
@@ -25,9 +25,9 @@ struct Cluster {
     /// The wall clock minus log time.
     skew_ms: u64,
     /// Storage servers complete cuts.
-    cuts_end: bool,
+    barriers_end: bool,
     /// So many of the oldest cuts never end.
-    stuck_cuts: usize,
+    stuck_barriers: usize,
     ticks: usize,
 }
 
@@ -37,10 +37,16 @@ impl Cluster {
         world.ok(set_policy("s", every_minutes, keep));
         for name in ["v", "w"] {
             world.ok(create_volume(name, GIB));
-            world.ok(follow(name, "s"));
+            world.ok(assign_policy(name, "s"));
         }
-        let mut cluster =
-            Self { world, scheduler: Scheduler::default(), skew_ms: START_MS, cuts_end: true, stuck_cuts: 0, ticks: 0 };
+        let mut cluster = Self {
+            world,
+            scheduler: Scheduler::default(),
+            skew_ms: START_MS,
+            barriers_end: true,
+            stuck_barriers: 0,
+            ticks: 0,
+        };
         cluster.settle();
         cluster
     }
@@ -58,10 +64,15 @@ impl Cluster {
         for _ in 0..20 {
             let (state, clocks) = (&self.world.state, self.clocks());
             let step = self.scheduler.step(state, state.policy_by_name("s").unwrap(), clocks);
-            let finish =
-                |cut| if retention::cut_deletes_too_much(state, cut) { abandon(cut.id.0) } else { end(cut.id.0, 1) };
-            let Some(body) =
-                step.or_else(|| state.all_cuts().nth(self.stuck_cuts).filter(|_| self.cuts_end).map(finish))
+            let finish = |barrier| {
+                if retention::barrier_deletes_too_much(state, barrier) {
+                    abandon(barrier.id.0)
+                } else {
+                    end(barrier.id.0, 1)
+                }
+            };
+            let Some(body) = step
+                .or_else(|| state.all_barriers().nth(self.stuck_barriers).filter(|_| self.barriers_end).map(finish))
             else {
                 return;
             };
@@ -111,12 +122,15 @@ impl Cluster {
     /// The numbers of the schedule's snapshots, oldest first, with a `*` for each level above the first.
     fn kept(&self, name: &str) -> String {
         let (state, policy) = (&self.world.state, self.policy());
-        let kept = retention::kept(state, policy, &Ledger::of(state, policy), volume(&self.world, name));
+        let kept = retention::retained(state, policy, &RunHistory::load(state, policy), volume(&self.world, name));
         kept.iter().rev().map(|one| format!("{}{}", one.number, "*".repeat(one.level))).collect::<Vec<_>>().join(" ")
     }
 
     fn lost_with(&self, keep: &[u32]) -> Vec<&str> {
-        retention::lost_with(&self.world.state, self.policy(), keep).iter().map(|row| row.name.as_str()).collect()
+        retention::deleted_by_retention(&self.world.state, self.policy(), keep)
+            .iter()
+            .map(|row| row.name.as_str())
+            .collect()
     }
 
     fn failure(&self) -> &str {
@@ -169,10 +183,10 @@ fn a_lower_retention_deletes_what_the_preview_named_and_only_with_the_next_snaps
 fn a_renamed_snapshot_stays_also_if_it_is_renamed_while_its_successor_is_being_taken() {
     let mut cluster = Cluster::new(1, &[2]);
     cluster.run(2);
-    cluster.cuts_end = false;
+    cluster.barriers_end = false;
     cluster.run(1);
     cluster.rename("v@s.1", "v@release");
-    cluster.cuts_end = true;
+    cluster.barriers_end = true;
     cluster.settle();
     cluster.wait_ms(10_000);
     assert_eq!(cluster.kept("w"), "2 3");
@@ -198,7 +212,10 @@ fn a_power_outage_is_caught_up_once_at_the_highest_level_that_was_missed() {
     assert_eq!(cluster.kept("v"), "10 40*");
     cluster.run(31);
     assert_eq!(cluster.kept("v"), "40* 50 60* 70 80", "the ticks keep their wall-clock times");
-    assert_eq!(volume(&cluster.world, "v@s.80").taken, volume(&cluster.world, "w@s.80").taken);
+    assert_eq!(
+        volume(&cluster.world, "v@s.80").created_by_barrier,
+        volume(&cluster.world, "w@s.80").created_by_barrier
+    );
 }
 
 #[test]
@@ -212,13 +229,13 @@ fn an_outage_of_the_mdms_before_the_first_snapshot_is_caught_up_too() {
 #[test]
 fn an_outage_of_the_servers_is_reported_and_caught_up_when_they_return() {
     let mut cluster = Cluster::new(10, &[3]);
-    cluster.cuts_end = false;
+    cluster.barriers_end = false;
     cluster.run(10);
     for server in [1, 2] {
         cluster.world.ok(lost(server, server));
     }
-    let cut = cluster.world.state.all_cuts().next().unwrap().id;
-    cluster.world.ok(abandon(cut.0));
+    let barrier = cluster.world.state.all_barriers().next().unwrap().id;
+    cluster.world.ok(abandon(barrier.0));
     cluster.settle();
     assert_eq!(cluster.failure(), "");
     cluster.new_leader();
@@ -227,7 +244,7 @@ fn an_outage_of_the_servers_is_reported_and_caught_up_when_they_return() {
     for server in [1, 2] {
         cluster.world.ok(returned(server, server, 1));
     }
-    cluster.cuts_end = true;
+    cluster.barriers_end = true;
     cluster.run(1);
     assert_eq!((cluster.kept("v").as_str(), cluster.failure()), ("10", ""));
 }
@@ -237,7 +254,7 @@ fn a_group_waits_for_a_volume_that_is_busy_at_the_tick() {
     let mut cluster = Cluster::new(1, &[3]);
     cluster.world.ok(begin(&[("w", "by-hand")]));
     cluster.run(1);
-    assert!(volume(&cluster.world, "v@s.1").taken == volume(&cluster.world, "w@s.1").taken);
+    assert!(volume(&cluster.world, "v@s.1").created_by_barrier == volume(&cluster.world, "w@s.1").created_by_barrier);
     cluster.world.ok(delete_volume("w@s.1"));
     cluster.new_leader();
     assert_eq!(cluster.kept("w"), "", "a snapshot that a user deleted is not missing");
@@ -247,7 +264,7 @@ fn a_group_waits_for_a_volume_that_is_busy_at_the_tick() {
 fn a_volume_at_the_limit_is_reported_and_gets_the_level_that_it_missed() {
     let mut cluster = Cluster::new(1, &[3, 2]);
     cluster.run(1);
-    (1..126).for_each(|n| take(&mut cluster.world, &[("w", &format!("n{n}"))]));
+    (1..126).for_each(|n| take_snapshots(&mut cluster.world, &[("w", &format!("n{n}"))]));
     cluster.run(1);
     cluster.wait_ms(1_000);
     assert!(cluster.failure().contains("volume w: the limit of 126 snapshots"), "{}", cluster.failure());
@@ -289,8 +306,8 @@ fn a_schedule_deletes_no_snapshot_that_it_did_not_take() {
     cluster.power_off(1);
     cluster.world.ok(delete_policy("s"));
     cluster.world.ok(set_policy("s", 1, &[1]));
-    cluster.world.ok(follow("v", "s"));
-    take(&mut cluster.world, &[("v", "s.3")]);
+    cluster.world.ok(assign_policy("v", "s"));
+    take_snapshots(&mut cluster.world, &[("v", "s.3")]);
     cluster.new_leader();
     cluster.run(6);
     let names: Vec<_> = cluster.world.state.snapshots_of(volume(&cluster.world, "v")).map(|it| &it.name).collect();
@@ -302,9 +319,9 @@ fn a_schedule_deletes_no_snapshot_that_it_did_not_take() {
 fn the_ledger_of_the_longest_retention_fits_into_labels() {
     let mut cluster = Cluster::new(1, &[125]);
     let levels = (0..125).map(|n| ((30_000_000 + n, None), 5)).collect();
-    let ledger = Ledger { origin_ms: Some(START_MS), since_ms: 1, due_ms: 2, number: 3, done: 4, levels };
+    let ledger = RunHistory { origin_ms: Some(START_MS), since_ms: 1, due_ms: 2, number: 3, done: 4, levels };
     cluster.world.ok(ledger.save(&cluster.world.state, cluster.policy()).unwrap());
-    assert_eq!(Ledger::of(&cluster.world.state, cluster.policy()), ledger);
+    assert_eq!(RunHistory::load(&cluster.world.state, cluster.policy()), ledger);
     assert_eq!(ledger.save(&cluster.world.state, cluster.policy()), None);
 }
 
@@ -314,18 +331,18 @@ fn many_blocked_volumes_leave_the_levels_of_the_others_alone() {
     let blocked: Vec<String> = (0..9).map(|n| format!("b{n}")).collect();
     for name in &blocked {
         cluster.world.ok(create_volume(name, GIB));
-        cluster.world.ok(follow(name, "s"));
+        cluster.world.ok(assign_policy(name, "s"));
     }
     cluster.run(1);
     cluster.world.ok(begin(&blocked.iter().map(|name| (name.as_str(), "stuck")).collect::<Vec<_>>()));
-    cluster.stuck_cuts = 1;
+    cluster.stuck_barriers = 1;
     for _ in 0..7 {
         cluster.wait_ms(MINUTE);
     }
     assert_eq!(cluster.kept("v"), "3* 5 6* 7 8");
-    let ledger = Ledger::of(&cluster.world.state, cluster.policy());
+    let ledger = RunHistory::load(&cluster.world.state, cluster.policy());
     assert!(ledger.levels.keys().all(|(_, volume)| volume.is_none()), "{ledger:?}");
-    cluster.stuck_cuts = 0;
+    cluster.stuck_barriers = 0;
     cluster.settle();
     cluster.wait_ms(10_000);
     assert_eq!([cluster.kept("b0"), cluster.kept("b8")], ["1 8*", "1 8*"]);
@@ -336,23 +353,23 @@ fn leftovers_of_other_volumes_do_not_crowd_out_levels_and_a_change_that_would_lo
     let mut cluster = Cluster::new(1, &[2, 100]);
     // Long numbers fill the ledger sooner.
     cluster.world.now += 100_000_000_000_000 * MINUTE;
-    cluster.world.ok(follow("w", ""));
+    cluster.world.ok(assign_policy("w", ""));
     cluster.set(set_policy("s", 1, &[100]));
     let tick = |cluster: &mut Cluster| {
         cluster.world.now += MINUTE;
         let tick = super::policies::due(&cluster.world.state, LogTime(cluster.world.now)).remove(0);
         cluster.world.ok(tick);
-        let cut = cluster.world.state.all_cuts().next().unwrap().id;
-        cluster.world.ok(end(cut.0, 1));
+        let barrier = cluster.world.state.all_barriers().next().unwrap().id;
+        cluster.world.ok(end(barrier.0, 1));
     };
     (0..75).for_each(|_| tick(&mut cluster));
-    cluster.world.ok(follow("v", ""));
-    cluster.world.ok(follow("w", "s"));
+    cluster.world.ok(assign_policy("v", ""));
+    cluster.world.ok(assign_policy("w", "s"));
     (0..75).for_each(|_| tick(&mut cluster));
-    cluster.world.ok(follow("v", "s"));
+    cluster.world.ok(assign_policy("v", "s"));
     let new = Policy { keep: vec![2, 100], ..cluster.policy().clone() };
     assert!(prepare_change(&cluster.world.state, cluster.policy(), &new, cluster.clocks()).is_err());
-    cluster.world.ok(follow("w", ""));
+    cluster.world.ok(assign_policy("w", ""));
     cluster.set(set_policy("s", 1, &[2, 100]));
     let kept = cluster.kept("v");
     assert!(kept.split(' ').count() == 75 && !kept.contains('*'), "{kept}");
@@ -363,7 +380,7 @@ fn a_schedule_without_a_free_label_still_ticks() {
     let mut cluster = Cluster::new(1, &[2]);
     cluster.world.ok(delete_policy("s"));
     cluster.world.ok(set_policy("s", 1, &[2]));
-    cluster.world.ok(follow("v", "s"));
+    cluster.world.ok(assign_policy("v", "s"));
     let labels = (0..16).map(|n| (format!("k{n}"), "x".to_owned())).collect();
     let kind = pflex_proto::pb::EntityKind::Schedule.into();
     cluster.world.ok(Body::SetLabels(proto::SetLabels { kind, name: "s".into(), labels }));

@@ -5,7 +5,7 @@ use pflex_proto::ids::{KeyId, TokenId};
 use super::world::{GIB, World, create_sdc, create_volume, map, register_sdc};
 use crate::{
     command::{Body, ErrorCode, proto},
-    state::limits::TOKEN_LIFE_MS,
+    state::limits::TOKEN_LIFETIME_MS,
 };
 
 pub(super) fn rotate() -> Body {
@@ -56,7 +56,7 @@ fn a_generation_is_made_then_signs_and_the_old_one_goes_with_its_last_token() {
     assert_eq!(world.state.all_secrets().len(), 2, "tokens of the old one still verify");
     assert_eq!(world.refused(rotate()), ErrorCode::Precondition, "one at a time");
     assert_eq!(world.refused(sign(2)), ErrorCode::Stale, "it signs already");
-    world.now += TOKEN_LIFE_MS;
+    world.now += TOKEN_LIFETIME_MS;
     assert_eq!(world.refused(drop_old(1)), ErrorCode::Precondition, "a token could expire just now");
     assert_eq!(world.refused(drop_old(2)), ErrorCode::Stale);
     world.now += 1;
@@ -73,7 +73,7 @@ fn each_step_leaves_an_event_and_none_shows_the_secret() {
     let mut world = mapped();
     world.ok(rotate());
     world.ok(sign(2));
-    world.now += TOKEN_LIFE_MS + 1;
+    world.now += TOKEN_LIFETIME_MS + 1;
     world.ok(drop_old(1));
     let said: Vec<String> = world
         .state

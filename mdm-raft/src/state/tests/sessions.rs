@@ -27,15 +27,15 @@ fn request(client: ClientId, sequence: u64, low_water: u64) -> Request {
 fn a_retry_returns_the_first_outcome_and_does_nothing() {
     let mut world = World::new();
     let client = open(&mut world);
-    let first = world.say_once(request(client, 1, 0), create_sdc("c"));
-    let retry = world.say_once(request(client, 1, 0), create_sdc("c"));
+    let first = world.apply_once(request(client, 1, 0), create_sdc("c"));
+    let retry = world.apply_once(request(client, 1, 0), create_sdc("c"));
     assert_eq!(first, retry, "with the revision of the first");
     assert_eq!(world.state.all_sdcs().len(), 1);
 
-    let refused = world.say_once(request(client, 2, 0), create_sdc("c"));
+    let refused = world.apply_once(request(client, 2, 0), create_sdc("c"));
     assert_eq!(code(&refused), Some(ErrorCode::AlreadyExists));
     world.ok(super::world::delete(proto::Object::Sdc, "c"));
-    let retry = world.say_once(request(client, 2, 0), create_sdc("c"));
+    let retry = world.apply_once(request(client, 2, 0), create_sdc("c"));
     assert_eq!(retry, refused, "a refusal is an outcome too");
 }
 
@@ -43,15 +43,15 @@ fn a_retry_returns_the_first_outcome_and_does_nothing() {
 fn outcomes_survive_a_restart() {
     let mut world = World::new();
     let client = open(&mut world);
-    let first = world.say_once(request(client, 1, 0), create_sdc("c"));
+    let first = world.apply_once(request(client, 1, 0), create_sdc("c"));
     world.state = world.reloaded();
-    assert_eq!(world.say_once(request(client, 1, 0), create_sdc("c")), first);
+    assert_eq!(world.apply_once(request(client, 1, 0), create_sdc("c")), first);
 }
 
 #[test]
 fn an_unknown_session_says_so_and_executes_nothing() {
     let mut world = World::new();
-    let outcome = world.say_once(request(ClientId(99), 1, 0), create_sdc("c"));
+    let outcome = world.apply_once(request(ClientId(99), 1, 0), create_sdc("c"));
     assert_eq!(code(&outcome), Some(ErrorCode::SessionExpired));
     assert_eq!(world.state.all_sdcs().len(), 0);
 }
@@ -61,14 +61,14 @@ fn an_idle_session_expires_by_log_time() {
     let mut world = World::new();
     let client = open(&mut world);
     world.now += SESSION_IDLE_MS;
-    assert_eq!(code(&world.say_once(request(client, 1, 0), create_sdc("a"))), None);
+    assert_eq!(code(&world.apply_once(request(client, 1, 0), create_sdc("a"))), None);
     world.now += SESSION_IDLE_MS + 1;
-    assert_eq!(code(&world.say_once(request(client, 2, 0), create_sdc("b"))), Some(ErrorCode::SessionExpired));
+    assert_eq!(code(&world.apply_once(request(client, 2, 0), create_sdc("b"))), Some(ErrorCode::SessionExpired));
     // Opening a session purges the idle ones.
     let idle = open(&mut world);
     world.now += SESSION_IDLE_MS + 1;
     open(&mut world);
-    assert_eq!(code(&world.say_once(request(idle, 1, 0), create_sdc("b"))), Some(ErrorCode::SessionExpired));
+    assert_eq!(code(&world.apply_once(request(idle, 1, 0), create_sdc("b"))), Some(ErrorCode::SessionExpired));
 }
 
 #[test]
@@ -76,20 +76,20 @@ fn the_low_water_mark_forgets_and_refuses_what_is_below() {
     let mut world = World::new();
     let client = open(&mut world);
     for sequence in 1..=3 {
-        world.say_once(request(client, sequence, 0), create_sdc(&format!("c{sequence}")));
+        world.apply_once(request(client, sequence, 0), create_sdc(&format!("c{sequence}")));
     }
-    world.say_once(request(client, 4, 3), create_sdc("c4"));
-    assert_eq!(code(&world.say_once(request(client, 2, 3), create_sdc("c2"))), Some(ErrorCode::OutcomeForgotten));
-    assert_eq!(code(&world.say_once(request(client, 3, 3), create_sdc("c3"))), None, "3 is not below 3");
+    world.apply_once(request(client, 4, 3), create_sdc("c4"));
+    assert_eq!(code(&world.apply_once(request(client, 2, 3), create_sdc("c2"))), Some(ErrorCode::OutcomeForgotten));
+    assert_eq!(code(&world.apply_once(request(client, 3, 3), create_sdc("c3"))), None, "3 is not below 3");
 }
 
 #[test]
 fn a_sequence_names_one_request() {
     let mut world = World::new();
     let client = open(&mut world);
-    world.say_once(request(client, 1, 0), create_sdc("a"));
-    assert_eq!(code(&world.say_once(request(client, 1, 0), create_sdc("b"))), Some(ErrorCode::Invalid));
-    assert_eq!(code(&world.say_once(request(client, 0, 0), create_sdc("b"))), Some(ErrorCode::Invalid));
+    world.apply_once(request(client, 1, 0), create_sdc("a"));
+    assert_eq!(code(&world.apply_once(request(client, 1, 0), create_sdc("b"))), Some(ErrorCode::Invalid));
+    assert_eq!(code(&world.apply_once(request(client, 0, 0), create_sdc("b"))), Some(ErrorCode::Invalid));
 }
 
 #[test]
@@ -98,11 +98,11 @@ fn at_most_1024_answers_are_outstanding() {
     let client = open(&mut world);
     let max = u64::from(MAX_OUTCOMES_PER_SESSION);
     for sequence in 1..=max {
-        world.say_once(request(client, sequence, 0), create_sdc(&format!("c{sequence}")));
+        world.apply_once(request(client, sequence, 0), create_sdc(&format!("c{sequence}")));
     }
-    let over = world.say_once(request(client, max + 1, 0), create_sdc("more"));
+    let over = world.apply_once(request(client, max + 1, 0), create_sdc("more"));
     assert_eq!(code(&over), Some(ErrorCode::Limit));
-    let after = world.say_once(request(client, max + 1, max), create_sdc("more"));
+    let after = world.apply_once(request(client, max + 1, max), create_sdc("more"));
     assert_eq!(code(&after), None, "not executed before, so executed now");
 }
 
@@ -116,7 +116,7 @@ fn long_answers_count_for_several() {
     let refused =
         proto::IssueTokens { sdc_id: 1, process_id: vec![1; 16], volume_ids: (1..=16_000).collect(), plans: vec![] };
     let mut ask = |sequence, low_water| {
-        let outcome = world.say_once(request(client, sequence, low_water), Body::IssueTokens(refused.clone()));
+        let outcome = world.apply_once(request(client, sequence, low_water), Body::IssueTokens(refused.clone()));
         (code(&outcome), outcome.encoded_len())
     };
     let answers = (1..100).take_while(|sequence| ask(*sequence, 0).0.is_none()).count() as u64;
@@ -131,9 +131,9 @@ fn long_answers_count_for_several() {
 fn a_closed_session_is_gone() {
     let mut world = World::new();
     let client = open(&mut world);
-    world.say_once(request(client, 1, 0), create_sdc("a"));
-    let closed = world.say_once(request(client, 2, 2), Body::CloseClientSession(proto::CloseClientSession {}));
+    world.apply_once(request(client, 1, 0), create_sdc("a"));
+    let closed = world.apply_once(request(client, 2, 2), Body::CloseClientSession(proto::CloseClientSession {}));
     assert_eq!(code(&closed), None);
-    assert_eq!(code(&world.say_once(request(client, 3, 2), create_sdc("b"))), Some(ErrorCode::SessionExpired));
+    assert_eq!(code(&world.apply_once(request(client, 3, 2), create_sdc("b"))), Some(ErrorCode::SessionExpired));
     assert_eq!(world.reloaded(), world.state);
 }

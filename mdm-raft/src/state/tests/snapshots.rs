@@ -3,7 +3,7 @@
 use pflex_proto::ids::{ByteOffset, LayerId};
 
 use super::{
-    cuts::{begin, end, take},
+    cuts::{begin, end, take_snapshots},
     topology::rename,
     world::{GIB, World, create_sdc, create_volume, delete, map, unmap},
 };
@@ -51,7 +51,7 @@ pub(super) fn sees(world: &World, name: &str, of: &str) -> bool {
 #[track_caller]
 pub(super) fn refused(world: &mut World, body: Body, code: ErrorCode, words: &str) {
     let before = world.state.dump();
-    let outcome = world.say(body);
+    let outcome = world.apply(body);
     let error = outcome.error().unwrap_or_else(|| panic!("accepted: {outcome:?}"));
     assert!(error.code() == code && error.to_string().contains(words), "{words:?}: {error:?}");
     let changed = world.state.dump().into_iter().filter(|row| !before.contains(row)).count();
@@ -59,12 +59,12 @@ pub(super) fn refused(world: &mut World, body: Body, code: ErrorCode, words: &st
 }
 
 #[test]
-fn a_snapshot_is_a_volume_that_nobody_writes() {
+fn a_snapshot_is_a_read_only_volume() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    take(&mut world, &[("v", "monday")]);
+    take_snapshots(&mut world, &[("v", "monday")]);
     let (v, monday) = (volume(&world, "v").clone(), volume(&world, "v@monday").clone());
-    assert!(monday.frozen && !v.frozen && monday.of == Some(v.id) && monday.size == v.size);
+    assert!(monday.frozen && !v.frozen && monday.snapshot_of == Some(v.id) && monday.size == v.size);
     assert_eq!((monday.head, monday.layer, v.head, v.layer), (LayerId(0), LayerId(0), LayerId(1), LayerId(0)));
     assert!(sees(&world, "v", "v@monday") && !sees(&world, "v@monday", "v"));
     let pool = world.state.pool_by_name("p").unwrap();
@@ -89,13 +89,13 @@ fn a_snapshot_is_a_volume_that_nobody_writes() {
     world.ok(thaw("v@monday"));
     assert!(!sees(&world, "v", "v@monday") && !volume(&world, "v@monday").frozen);
     world.ok(map("v@monday", "c"));
-    take(&mut world, &[("v@monday", "noon")]);
+    take_snapshots(&mut world, &[("v@monday", "noon")]);
     assert!(sees(&world, "v@monday", "v@monday@noon") && !sees(&world, "v", "v@monday@noon"));
     assert!(world.reloaded() == world.state);
 }
 
 #[test]
-fn names_and_targets_that_cannot_be_are_refused_with_the_reason() {
+fn invalid_names_and_targets_are_rejected_with_the_reason() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     for name in ["", "a@b", "a/b", "-a", "a b", &"x".repeat(64)] {
@@ -109,7 +109,7 @@ fn names_and_targets_that_cannot_be_are_refused_with_the_reason() {
     refused(&mut world, thaw("v"), ErrorCode::Invalid, "not a snapshot");
     let none = Body::BeginCut(proto::BeginCut::default());
     refused(&mut world, none, ErrorCode::Invalid, "unknown snapshot barrier purpose");
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     refused(&mut world, begin(&[("v", "a")]), ErrorCode::AlreadyExists, "name is already in use");
     refused(&mut world, clone("v@a", "v"), ErrorCode::AlreadyExists, "name is already in use");
     refused(&mut world, clone("v@a", "v@b"), ErrorCode::Invalid, "letters, digits");
@@ -131,12 +131,12 @@ fn snapshots_are_called_after_their_volume_and_keep_its_name_for_it() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("v2", GIB));
-    take(&mut world, &[("v", "a"), ("v2", "a")]);
+    take_snapshots(&mut world, &[("v", "a"), ("v2", "a")]);
     world.ok(thaw("v@a"));
-    take(&mut world, &[("v@a", "b")]);
+    take_snapshots(&mut world, &[("v@a", "b")]);
     world.ok(rename_volume("v", "w"));
-    assert_eq!(volume(&world, "w@a@b").of, Some(volume(&world, "w@a").id));
-    assert_eq!(volume(&world, "v2@a").of, Some(volume(&world, "v2").id), "another one's stays as it is");
+    assert_eq!(volume(&world, "w@a@b").snapshot_of, Some(volume(&world, "w@a").id));
+    assert_eq!(volume(&world, "v2@a").snapshot_of, Some(volume(&world, "v2").id), "another one's stays as it is");
     refused(&mut world, rename_volume("w@a", "x"), ErrorCode::Invalid, "use w@NAME");
     refused(&mut world, rename_volume("w@a", "v2@b"), ErrorCode::Invalid, "use w@NAME");
     refused(&mut world, rename_volume("w@a", "w@a/b"), ErrorCode::Invalid, "letters, digits");
@@ -162,8 +162,8 @@ fn volumes_and_snapshots_go_in_any_order_and_a_tree_goes_with_its_last() {
         let mut world = World::with_sds(2);
         world.ok(create_volume("v", GIB));
         let plain = world.store.clone();
-        take(&mut world, &[("v", "a")]);
-        take(&mut world, &[("v", "b")]);
+        take_snapshots(&mut world, &[("v", "a")]);
+        take_snapshots(&mut world, &[("v", "b")]);
         world.ok(clone("v@a", "c"));
         for (at, name) in order.into_iter().enumerate() {
             assert!(world.state.has_layers(), "{order:?}: {at}");
@@ -183,17 +183,17 @@ fn limits_are_refused_before_anything_has_changed() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     for n in 0..MAX_SNAPSHOTS_PER_VOLUME {
-        take(&mut world, &[("v", &format!("s{n}"))]);
+        take_snapshots(&mut world, &[("v", &format!("s{n}"))]);
     }
     refused(&mut world, begin(&[("v", "more")]), ErrorCode::Limit, "limit of 126 snapshots");
     world.ok(clone("v@s125", "c"));
     refused(&mut world, begin(&[("c", "more")]), ErrorCode::Limit, "127 layers lie on one another");
     world.ok(delete_volume("v@s7"));
-    take(&mut world, &[("v", "more")]);
+    take_snapshots(&mut world, &[("v", "more")]);
     refused(&mut world, clone("v@s1", &"x".repeat(64)), ErrorCode::Invalid, "1 to 63");
     // The over-commit limit of five times the capacity also counts volumes that share blocks.
     world.ok(create_volume("w", 40 * GIB));
-    take(&mut world, &[("w", "a")]);
+    take_snapshots(&mut world, &[("w", "a")]);
     refused(&mut world, clone("w@a", "d"), ErrorCode::NoCapacity, "add devices");
     refused(&mut world, thaw("w@a"), ErrorCode::NoCapacity, "add devices");
     refused(&mut world, begin_clones(&[("w", "d")]), ErrorCode::NoCapacity, "add devices");
@@ -204,7 +204,7 @@ fn limits_are_refused_before_anything_has_changed() {
 fn a_tree_has_a_thousand_volumes_at_most() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", 4096));
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     // Insert rows directly, because checking each step would take minutes. The last steps use real commands.
     for n in 2..MAX_TREE_VOLUMES - 1 {
         let Some(snapshot) = world.state.volume_by_name("v@a").cloned() else { unreachable!() };
@@ -212,10 +212,10 @@ fn a_tree_has_a_thousand_volumes_at_most() {
         let mut counters = world.state.counters();
         counters.volume = id;
         world.state.config.put(ConfigRow::Counters(counters));
-        world.state.volumes.put(Volume { id, name: format!("v@x{n}"), of: Some(id), ..snapshot });
+        world.state.volumes.put(Volume { id, name: format!("v@x{n}"), snapshot_of: Some(id), ..snapshot });
     }
     world.state.refresh_names();
-    world.state.refresh_sums();
+    world.state.refresh_totals();
     world.ok(clone("v@a", "last"));
     refused(&mut world, clone("v@a", "more"), ErrorCode::Limit, "limit of 1024 volumes");
     refused(&mut world, begin(&[("v", "more")]), ErrorCode::Limit, "limit of 1024 volumes");
@@ -226,7 +226,7 @@ fn a_protected_snapshot_stays_until_both_clocks_have_passed_its_end() {
     const HOUR: u64 = 3_600_000;
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    take(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "a")]);
     refused(&mut world, protect("v", HOUR), ErrorCode::Invalid, "not a snapshot");
     refused(&mut world, protect("v@a", 0), ErrorCode::Invalid, "at most 3653d (10 years)");
     refused(&mut world, protect("v@a", u64::MAX), ErrorCode::Invalid, "at most 3653d (10 years)");
@@ -242,7 +242,7 @@ fn a_protected_snapshot_stays_until_both_clocks_have_passed_its_end() {
     world.now -= 30 * 24 * HOUR;
     let mut early = World::with_sds(2);
     early.ok(create_volume("v", GIB));
-    take(&mut early, &[("v", "a")]);
+    take_snapshots(&mut early, &[("v", "a")]);
     early.ok(protect("v@a", 2 * HOUR));
     assert!(early.command(&at(began + 3 * HOUR)).error().is_some(), "a wall clock was set");
     early.now += 2 * HOUR;
@@ -250,17 +250,21 @@ fn a_protected_snapshot_stays_until_both_clocks_have_passed_its_end() {
 }
 
 #[test]
-fn a_cut_that_ends_names_what_it_made() {
+fn a_committed_barrier_names_the_volumes_it_created() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("w", GIB));
-    let Answer::Created(cut) = world.ok(begin_clones(&[("v", "v-copy"), ("w", "w-copy")])) else { panic!() };
-    let Answer::CutEnded(made) = world.ok(end(cut.id, 1)) else { panic!() };
+    let Answer::Created(barrier) = world.ok(begin_clones(&[("v", "v-copy"), ("w", "w-copy")])) else { panic!() };
+    let Answer::CutEnded(made) = world.ok(end(barrier.id, 1)) else { panic!() };
     let ids = ["v-copy", "w-copy"].map(|name| volume(&world, name).id.get());
     assert_eq!(made.volume_ids, ids);
     for (of, copy) in [("v", "v-copy"), ("w", "w-copy")] {
         let copied = volume(&world, copy);
-        assert!(!copied.frozen && copied.of.is_none() && copied.taken.is_some_and(|taken| taken.0 == cut.id));
+        assert!(
+            !copied.frozen
+                && copied.snapshot_of.is_none()
+                && copied.created_by_barrier.is_some_and(|taken| taken.0 == barrier.id)
+        );
         assert!(!sees(&world, of, copy) && !sees(&world, copy, of), "each goes on alone");
         let (tree, layers) = (copied.vtree, copied.head);
         assert!(

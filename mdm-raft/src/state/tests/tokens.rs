@@ -10,7 +10,7 @@ use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         Table,
-        limits::{TOKEN_LIFE_MS, TOKEN_RETENTION_MS},
+        limits::{TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         model::{Access, IoToken},
         rows::Row as _,
     },
@@ -47,7 +47,7 @@ fn a_token_is_issued_for_what_is_mapped_and_for_60_seconds() {
     assert_eq!(answer.token_ids, [1]);
     assert_eq!(answer.refused.iter().map(|r| r.volume_id).collect::<Vec<_>>(), [2, 3]);
     let token = world.state.token(TokenId(1)).unwrap();
-    assert_eq!((token.issued, token.expires), (LogTime(world.now), LogTime(world.now + TOKEN_LIFE_MS)));
+    assert_eq!((token.issued, token.expires), (LogTime(world.now), LogTime(world.now + TOKEN_LIFETIME_MS)));
     assert_eq!((token.to.0, token.volume_epoch.get()), (GIB, 1));
     world.ok(unmap("v", "c"));
     assert_eq!(issued(world.ok(issue(1, &[1]))).refused.len(), 1);
@@ -140,7 +140,7 @@ fn uses_add_up_and_the_chain_holds_through_pruning() {
     assert_eq!(world.state.token(TokenId(1)).unwrap().used.reads, 4);
     assert_eq!(world.state.verify_token_chain(), Ok(()));
 
-    world.now += TOKEN_LIFE_MS + TOKEN_RETENTION_MS - 30_000;
+    world.now += TOKEN_LIFETIME_MS + TOKEN_RETENTION_MS - 30_000;
     world.ok(issue(1, &[1]));
     assert!(world.state.token(TokenId(1)).is_none(), "old records go");
     assert!(world.state.token(TokenId(5)).is_some());
@@ -153,7 +153,7 @@ fn approve(name: &str, approved: bool) -> Body {
 }
 
 #[test]
-fn an_approval_taken_back_ends_every_token_of_that_client_and_waits_for_all_servers() {
+fn withdrawing_approval_revokes_the_clients_tokens_and_waits_for_all_servers() {
     let mut world = mapped();
     world.ok(create_sdc("d"));
     world.ok(map("w", "d"));

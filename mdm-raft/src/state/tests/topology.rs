@@ -49,7 +49,7 @@ fn racks() -> World {
 }
 
 #[test]
-fn copies_are_in_different_fault_sets_and_a_pool_waits_for_as_many_as_it_has_copies() {
+fn replicas_are_in_different_fault_sets_and_a_pool_waits_for_enough_of_them() {
     let world = racks();
     for pg in world.state.all_pgs() {
         let sets: BTreeSet<FaultDomain> = pg
@@ -74,7 +74,7 @@ fn copies_are_in_different_fault_sets_and_a_pool_waits_for_as_many_as_it_has_cop
 }
 
 #[test]
-fn a_fault_set_is_made_once_and_goes_when_nobody_is_in_it() {
+fn a_fault_set_is_created_once_and_deleted_only_when_empty() {
     let mut world = racks();
     assert_eq!(world.refused(create_fault_set("left")), ErrorCode::AlreadyExists);
     assert_eq!(world.refused(create_fault_set("a b")), ErrorCode::Invalid);
@@ -184,12 +184,12 @@ fn a_server_restarts_though_the_pool_in_its_file_was_renamed() {
 }
 
 #[test]
-fn a_device_goes_only_without_copies_and_a_pool_that_held_nothing_does_without_it() {
+fn a_device_is_removed_only_without_replicas_or_from_an_unused_pool() {
     let mut world = World::with_sds(4);
     world.ok(remove(4));
     assert!(world.state.all_pgs().all(|pg| !pg.replicas.contains(&4.into())), "the pool was empty");
     world.ok(create_volume("v", GIB));
-    let outcome = world.say(remove(3));
+    let outcome = world.apply(remove(3));
     let error = outcome.error().expect("it holds copies");
     assert_eq!(error.code(), ErrorCode::InUse);
     assert!(

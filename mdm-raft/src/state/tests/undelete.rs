@@ -1,7 +1,7 @@
 //! A deleted volume returns under its name.
 
 use super::{
-    cuts::take,
+    cuts::take_snapshots,
     snapshots::{clone, delete_volume, protect, refused, sees, thaw, volume},
     world::{GIB, World, create_volume},
 };
@@ -16,11 +16,11 @@ fn a_deleted_volume_returns_with_the_content_of_its_protected_snapshot_and_keeps
     let mut world = World::with_sds(2);
     world.ok(create_volume("db", GIB));
     for name in ["safe", "later", "written"] {
-        take(&mut world, &[("db", name)]);
+        take_snapshots(&mut world, &[("db", name)]);
     }
     world.ok(protect("db@safe", 86_400_000));
     world.ok(thaw("db@written"));
-    take(&mut world, &[("db@written", "nested")]);
+    take_snapshots(&mut world, &[("db@written", "nested")]);
     refused(&mut world, undelete("db@safe"), ErrorCode::Precondition, "its volume exists");
     let old = volume(&world, "db").id;
     world.ok(delete_volume("db"));
@@ -29,7 +29,7 @@ fn a_deleted_volume_returns_with_the_content_of_its_protected_snapshot_and_keeps
 
     world.ok(undelete("db@safe"));
     let db = volume(&world, "db");
-    assert!(db.id != old && !db.frozen && db.of.is_none() && db.protected.is_none());
+    assert!(db.id != old && !db.frozen && db.snapshot_of.is_none() && db.protected.is_none());
     assert!(sees(&world, "db", "db@safe") && !sees(&world, "db", "db@later"));
     let snapshots: Vec<_> = world.state.snapshots_of(db).map(|snapshot| snapshot.name.as_str()).collect();
     assert_eq!(snapshots, ["db@safe", "db@later", "db@written"]);

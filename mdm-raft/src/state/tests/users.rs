@@ -6,8 +6,8 @@ use super::world::World;
 use crate::{
     command::{Answer, Body, ErrorCode, Request, proto},
     state::{
-        BearerFlaw,
-        limits::{ACCESS_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFE_MS, MAX_LOGINS_PER_USER},
+        BearerRejection,
+        limits::{ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_LOGINS_PER_USER},
         model::{CredentialId, Severity, TokenHash},
     },
 };
@@ -39,31 +39,31 @@ pub(super) fn create_key(name: &str, user_id: u64, valid_ms: u64) -> Body {
 }
 
 impl World {
-    fn makes(&mut self, body: Body) -> u64 {
+    fn create(&mut self, body: Body) -> u64 {
         let Answer::Created(created) = self.ok(body) else { panic!("nothing was made") };
         created.id
     }
 
-    fn role_by(&self, id: u64, hash: [u8; 32]) -> Result<Role, BearerFlaw> {
-        self.state.known(CredentialId(id), TokenHash(hash), LogTime(self.now)).map(|known| known.role)
+    fn role_by(&self, id: u64, hash: [u8; 32]) -> Result<Role, BearerRejection> {
+        self.state.authenticate(CredentialId(id), TokenHash(hash), LogTime(self.now)).map(|known| known.role)
     }
 }
 
 #[test]
 fn a_login_lasts_as_long_as_it_is_used_and_not_for_ever() {
     let mut world = World::with_sds(1);
-    let alice = world.makes(create_user("alice", proto::Role::Operator));
+    let alice = world.create(create_user("alice", proto::Role::Operator));
     let begun = world.now;
-    let login = world.makes(open_login(alice, 0));
+    let login = world.create(open_login(alice, 0));
     assert_eq!(world.role_by(login, ACCESS), Ok(Role::Operator));
-    assert_eq!(world.role_by(login, REFRESH), Err(BearerFlaw::Unknown), "only the access token is for calls");
-    world.now += ACCESS_MS;
-    assert_eq!(world.role_by(login, ACCESS), Err(BearerFlaw::Expired));
+    assert_eq!(world.role_by(login, REFRESH), Err(BearerRejection::Unknown), "only the access token is for calls");
+    world.now += ACCESS_TOKEN_MS;
+    assert_eq!(world.role_by(login, ACCESS), Err(BearerRejection::Expired));
     let refresh = |byte| Body::RefreshLogin(proto::RefreshLogin { id: login, access_hash: vec![byte; 32] });
     world.ok(refresh(3));
     assert_eq!(world.role_by(login, [3; 32]), Ok(Role::Operator));
-    assert_eq!(world.role_by(login, ACCESS), Err(BearerFlaw::Unknown), "the one before has ended");
-    while world.now < begun + LOGIN_LIFE_MS - LOGIN_IDLE_MS {
+    assert_eq!(world.role_by(login, ACCESS), Err(BearerRejection::Unknown), "the one before has ended");
+    while world.now < begun + LOGIN_LIFETIME_MS - LOGIN_IDLE_MS {
         world.now += LOGIN_IDLE_MS - 1;
         world.ok(refresh(3));
     }
@@ -73,7 +73,7 @@ fn a_login_lasts_as_long_as_it_is_used_and_not_for_ever() {
 }
 
 #[test]
-fn whoever_is_changed_or_deleted_is_logged_out() {
+fn a_changed_or_deleted_user_is_logged_out() {
     let mut world = World::with_sds(1);
     let change = |role: Option<i32>, disabled, password: &str| proto::ChangeUser {
         role,
@@ -86,47 +86,47 @@ fn whoever_is_changed_or_deleted_is_logged_out() {
         change(None, Some(false), ""),
         change(None, None, "$argon2id$another"),
     ];
-    let alice = world.makes(create_user("alice", proto::Role::Admin));
-    let key = world.makes(create_key("backup", alice, 0));
+    let alice = world.create(create_user("alice", proto::Role::Admin));
+    let key = world.create(create_key("backup", alice, 0));
     for change in changes {
-        let login = world.makes(open_login(alice, 0));
+        let login = world.create(open_login(alice, 0));
         world.ok(change_user("alice", change));
-        assert_eq!(world.role_by(login, ACCESS), Err(BearerFlaw::Unknown));
+        assert_eq!(world.role_by(login, ACCESS), Err(BearerRejection::Unknown));
     }
     assert_eq!(world.role_by(key, ACCESS), Ok(Role::Monitor), "a key never allows more than its user may do");
     world.ok(change_user("alice", change(None, Some(true), "")));
-    assert_eq!(world.role_by(key, ACCESS), Err(BearerFlaw::Disabled));
+    assert_eq!(world.role_by(key, ACCESS), Err(BearerRejection::Disabled));
     assert_eq!(world.refused(open_login(alice, 0)), ErrorCode::NotFound);
     world.ok(delete_user("alice"));
-    assert_eq!(world.role_by(key, ACCESS), Err(BearerFlaw::Unknown));
+    assert_eq!(world.role_by(key, ACCESS), Err(BearerRejection::Unknown));
     assert!(world.state.credentials.is_empty() && world.state.passwords.is_empty());
 }
 
 #[test]
-fn a_code_lets_somebody_in_once_and_in_time() {
+fn a_login_code_works_once_and_expires() {
     let mut world = World::with_sds(1);
-    let alice = world.makes(create_user("alice", proto::Role::Admin));
+    let alice = world.create(create_user("alice", proto::Role::Admin));
     let code = |user_id| Body::CreateLoginCode(proto::CreateLoginCode { user_id, hash: ACCESS.to_vec() });
-    let first = world.makes(code(alice));
-    assert_eq!(world.role_by(first, ACCESS), Err(BearerFlaw::Unknown), "it is for logging in, not for calls");
+    let first = world.create(code(alice));
+    assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "it is for logging in, not for calls");
     assert_eq!(world.refused(open_login(0, first)), ErrorCode::NotFound, "it is another's");
     world.ok(open_login(alice, first));
     assert_eq!(world.refused(open_login(alice, first)), ErrorCode::NotFound, "it is used up");
-    let late = world.makes(code(0));
+    let late = world.create(code(0));
     world.now += LOGIN_CODE_MS;
     assert_eq!(world.refused(open_login(0, late)), ErrorCode::NotFound);
 }
 
 #[test]
-fn logins_and_keys_are_bounded_and_those_that_ended_make_room() {
+fn logins_and_keys_are_bounded_and_expired_ones_are_purged() {
     let mut world = World::with_sds(1);
-    let alice = world.makes(create_user("alice", proto::Role::Admin));
-    let first = world.makes(open_login(alice, 0));
+    let alice = world.create(create_user("alice", proto::Role::Admin));
+    let first = world.create(open_login(alice, 0));
     for _ in 0..MAX_LOGINS_PER_USER {
         world.ok(open_login(alice, 0));
     }
     assert_eq!(world.state.credentials.len(), MAX_LOGINS_PER_USER);
-    assert_eq!(world.role_by(first, ACCESS), Err(BearerFlaw::Unknown), "the oldest made room");
+    assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "the oldest made room");
     world.ok(create_key("nightly", alice, 1_000));
     assert_eq!(world.refused(create_key("nightly", alice, 1_000)), ErrorCode::AlreadyExists);
     world.now += LOGIN_IDLE_MS;
@@ -147,18 +147,18 @@ fn a_request_that_comes_again_with_another_hash_of_the_password_is_the_same_one(
         let role = proto::Role::Admin.into();
         Body::CreateUser(proto::CreateUser { name: "alice".into(), role, password_hash: hash.into() })
     };
-    let first = world.say_once(request, create("$argon2id$one"));
-    assert_eq!(world.say_once(request, create("$argon2id$two")), first);
+    let first = world.apply_once(request, create("$argon2id$one"));
+    assert_eq!(world.apply_once(request, create("$argon2id$two")), first);
     assert!(first.error().is_none());
 }
 
 #[test]
-fn what_is_done_is_in_the_audit_and_no_hash_is() {
+fn user_changes_are_audited_without_hashes() {
     let mut world = World::with_sds(1);
-    let alice = world.makes(create_user("alice", proto::Role::Admin));
+    let alice = world.create(create_user("alice", proto::Role::Admin));
     world.ok(open_login(alice, 0));
     world.ok(Body::CloseAccess(proto::CloseAccess { open: false }));
-    assert!(world.state.is_closed());
+    assert!(world.state.requires_authentication());
     let caller = |who: &str| proto::RefusedCaller { who: who.into(), what: "wrong password".into(), times: 3 };
     world.ok(Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller("mallory"), caller("eve")] }));
     let events: Vec<_> = world.state.events.values().rev().take(4).collect();
@@ -180,7 +180,7 @@ fn what_is_done_is_in_the_audit_and_no_hash_is() {
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn invalid_input_is_rejected() {
     let mut world = World::with_sds(1);
     world.ok(create_user("alice", proto::Role::Admin));
     assert_eq!(world.refused(create_user("alice", proto::Role::Admin)), ErrorCode::AlreadyExists);

@@ -2,7 +2,7 @@
 
 use pflex_proto::ids::{DeviceId, Revision, SdsId};
 
-use super::world::{GIB, World, create_volume, judge, lost, register_sds, returned};
+use super::world::{GIB, World, batch_verdicts, create_volume, lost, register_sds, returned};
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{MapChange, limits::MAX_VERDICTS, model::Severity},
@@ -23,7 +23,7 @@ fn a_hundred_servers_are_lost_and_return_in_one_revision_each() {
     let mut world = World::with_sds(104);
     world.ok(create_volume("v", GIB));
     let revision = world.revision;
-    assert_eq!(results(&mut world, judge((1..=100).map(|n| lost(n, n)))), vec![None; 100]);
+    assert_eq!(results(&mut world, batch_verdicts((1..=100).map(|n| lost(n, n)))), vec![None; 100]);
     assert_eq!(alive(&world), [101, 102, 103, 104]);
     assert_eq!(world.revision, revision + 1);
     let told = |world: &World| {
@@ -32,7 +32,7 @@ fn a_hundred_servers_are_lost_and_return_in_one_revision_each() {
         events.iter().filter(|event| matches!(event.change, MapChange::Sds(_))).count()
     };
     assert_eq!(told(&world), 100);
-    assert_eq!(results(&mut world, judge((1..=100).map(|n| returned(n, n, 1)))), vec![None; 100]);
+    assert_eq!(results(&mut world, batch_verdicts((1..=100).map(|n| returned(n, n, 1)))), vec![None; 100]);
     assert_eq!((alive(&world).len(), told(&world), world.revision), (104, 100, revision + 2));
     assert!(world.reloaded() == world.state);
 }
@@ -42,13 +42,13 @@ fn a_refused_verdict_does_not_stop_the_others() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let bad_words = Body::SdsLost(proto::SdsLost { why: "x".repeat(2_000), ..lost_message(3, 3) });
-    let body = judge([lost(1, 77), lost(99, 1), lost(2, 2), lost(2, 2), bad_words]);
+    let body = batch_verdicts([lost(1, 77), lost(99, 1), lost(2, 2), lost(2, 2), bad_words]);
     use ErrorCode::{Invalid, NotFound, Stale};
     assert_eq!(results(&mut world, body), [Some(Stale), Some(NotFound), None, Some(Invalid), Some(Invalid)]);
     assert_eq!(alive(&world), [1, 3]);
 
     let before = world.state.clone();
-    let all_refused = judge([lost(1, 77), lost(99, 1)]);
+    let all_refused = batch_verdicts([lost(1, 77), lost(99, 1)]);
     assert_eq!(results(&mut world, all_refused), [Some(Stale), Some(NotFound)]);
     assert_eq!(world.state.events_after(Revision(0)).count(), before.events_after(Revision(0)).count());
     let empty = Body::JudgeSds(proto::JudgeSds { verdicts: vec![proto::SdsVerdict::default()] });
@@ -60,7 +60,7 @@ fn a_refused_verdict_does_not_stop_the_others() {
 
 /// S8: `proven_dead` applies only to the process that the leader has proof about.
 #[test]
-fn a_proof_of_death_holds_until_a_process_is_heard() {
+fn a_proof_of_death_holds_until_the_server_returns() {
     let mut world = World::with_sds(3);
     let proven = |world: &World| world.state.sds(SdsId(2)).unwrap().proven_dead;
     world.ok(lost(2, 2));
@@ -84,15 +84,15 @@ fn lost_message(n: u8, process: u8) -> proto::SdsLost {
 /// If the failures were applied one by one, the placement group would fail over to the second replica first, and the
 /// first would then have to wait for it despite having every write.
 #[test]
-fn both_copies_lost_at_one_look_stay_in_sync_and_the_first_that_returns_serves() {
+fn replicas_that_fail_in_one_scan_stay_in_sync_and_the_first_to_return_serves() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let index = world.pg_between(1, 2);
     let epoch = world.pg(index).config.epoch;
-    world.ok(judge([lost(1, 1), lost(2, 2)]));
+    world.ok(batch_verdicts([lost(1, 1), lost(2, 2)]));
     let config = world.pg(index).config.clone();
     assert_eq!((config.primary, config.in_sync.len(), config.epoch), (None, 2, epoch.next()));
-    world.ok(judge([returned(1, 1, 1)]));
+    world.ok(batch_verdicts([returned(1, 1, 1)]));
     let config = &world.pg(index).config;
     assert_eq!(config.primary, Some(DeviceId(1)));
     assert_eq!(config.in_sync.iter().map(|member| member.sds).collect::<Vec<_>>(), [SdsId(1)]);
@@ -102,33 +102,33 @@ fn both_copies_lost_at_one_look_stay_in_sync_and_the_first_that_returns_serves()
     one_way.ok(create_volume("v", GIB));
     let mut other_way =
         World { state: one_way.state.clone(), revision: one_way.revision, now: one_way.now, ..World::new() };
-    one_way.ok(judge([lost(1, 1), lost(3, 3)]));
-    other_way.ok(judge([lost(3, 3), lost(1, 1)]));
+    one_way.ok(batch_verdicts([lost(1, 1), lost(3, 3)]));
+    other_way.ok(batch_verdicts([lost(3, 3), lost(1, 1)]));
     let configs = |world: &World| world.state.all_pgs().map(|pg| pg.config.clone()).collect::<Vec<_>>();
     assert_eq!(configs(&one_way), configs(&other_way));
     assert!(one_way.state.all_pgs().all(|pg| pg.config.primary.is_none_or(|device| device == DeviceId(2))));
 }
 
 #[test]
-fn losses_and_returns_of_one_look_take_effect_together() {
+fn failures_and_returns_of_one_scan_take_effect_together() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     // Server 1 flaps; each time server 2 has everything.
     for _ in 0..4 {
         world.ok(lost(1, 1));
         world.now += 1;
-        if world.state.sds_kept_out(SdsId(1), world.now.into()).is_none() {
+        if world.state.sds_readmission_time(SdsId(1), world.now.into()).is_none() {
             world.ok(returned(1, 1, 1));
         }
     }
     assert_eq!(alive(&world), [2]);
     // Server 1 lacks the writes of server 2, so the loss of server 2 is no reason to readmit it early.
-    let body = judge([returned(1, 1, 1), lost(2, 2)]);
+    let body = batch_verdicts([returned(1, 1, 1), lost(2, 2)]);
     assert_eq!(results(&mut world, body), [Some(ErrorCode::Precondition), None]);
     assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_none() && pg.config.in_sync[0].sds == SdsId(2)));
     let revision = world.revision;
     world.now += 60_000;
-    let body = judge([returned(2, 2, 1), returned(1, 1, 1)]);
+    let body = batch_verdicts([returned(2, 2, 1), returned(1, 1, 1)]);
     assert_eq!(results(&mut world, body), [None, None]);
     assert!(world.state.all_pgs().all(|pg| pg.config.primary == Some(DeviceId(2))));
     assert_eq!(world.revision, revision + 1);
@@ -136,10 +136,10 @@ fn losses_and_returns_of_one_look_take_effect_together() {
 }
 
 #[test]
-fn the_event_of_many_has_words_for_each() {
+fn a_batch_event_has_a_part_for_each_server() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
-    world.ok(judge([lost(1, 1), lost(2, 2)]));
+    world.ok(batch_verdicts([lost(1, 1), lost(2, 2)]));
     let event = world.state.events_after(Revision(0)).next_back().unwrap().clone();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.lost", "cluster"));
     assert!(
@@ -155,13 +155,13 @@ fn the_event_of_many_has_words_for_each() {
     assert!(format!("{why:?}").contains("last change: is down (silent for 3 s) (sds.lost), by the leader"), "{why:?}");
     assert!(world.reloaded() == world.state);
 
-    world.ok(judge([returned(1, 1, 1), lost(99, 1)]));
+    world.ok(batch_verdicts([returned(1, 1, 1), lost(99, 1)]));
     let event = world.state.events_after(Revision(0)).next_back().unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.return", "sds s1"), "only what was accepted");
 }
 
 #[test]
-fn a_slow_disk_is_said_kept_and_explained_until_it_is_not_slow_any_more() {
+fn a_slow_disk_is_recorded_and_explained_until_it_recovers() {
     let judge = |device_id, why: &str| Body::JudgeDisk(proto::JudgeDisk { device_id, why: why.into() });
     let mut world = World::with_sds(3);
     world.ok(judge(2, "25 ms an operation"));

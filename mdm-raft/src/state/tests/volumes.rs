@@ -1,7 +1,7 @@
 //! Tests of volumes and mappings.
 
 use super::{
-    cuts::take,
+    cuts::take_snapshots,
     snapshots::{clone, protect},
     world::{GIB, World, create_sdc, create_volume, delete, map, unmap},
 };
@@ -40,7 +40,7 @@ fn sizes_and_names_are_checked() {
 }
 
 #[test]
-fn a_pool_promises_five_times_what_it_has() {
+fn a_pool_overcommits_five_times_its_capacity() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("a", 40 * GIB));
     assert_eq!(
@@ -161,8 +161,8 @@ fn one_command_rewraps_a_volume_with_its_clones_and_unprotected_snapshots() {
     for body in [encrypted("v", 1), encrypted("other", 2), create_volume("plain", GIB)] {
         world.ok(body);
     }
-    take(&mut world, &[("v", "a")]);
-    take(&mut world, &[("v", "kept")]);
+    take_snapshots(&mut world, &[("v", "a")]);
+    take_snapshots(&mut world, &[("v", "kept")]);
     world.ok(clone("v@a", "c"));
     world.ok(protect("v@kept", 3_600_000));
     assert_eq!(rewrap(&[1; 92], &[3; 92]).since(), 9, "older members would not apply it");

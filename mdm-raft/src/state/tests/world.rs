@@ -22,9 +22,9 @@ pub(super) struct World {
     pub(super) now: u64,
     pub(super) last: Option<Applied>,
     /// Revision of the last command applied through `ok`, excluding automatic activations.
-    pub(super) said: Revision,
+    pub(super) last_revision: Revision,
     /// If set, the test must activate configurations itself (S11). Otherwise `ok` activates them after each command.
-    pub(super) primaries_wait: bool,
+    pub(super) manual_activation: bool,
 }
 
 impl World {
@@ -84,29 +84,29 @@ impl World {
     }
 
     /// Injects a bug: drops a request's stored outcome while keeping the session's accounting consistent.
-    pub(super) fn forget(&mut self, request: Request) {
+    pub(super) fn drop_outcome(&mut self, request: Request) {
         let mut nowhere = Vec::new();
         if let Some(gone) = self.state.outcomes.remove((request.client, request.sequence)) {
-            self.state.sessions.update(request.client, |session| session.kept -= gone.weight());
+            self.state.sessions.update(request.client, |session| session.stored_weight -= gone.weight());
         }
         self.state.outcomes.drain(&mut nowhere);
         self.state.sessions.drain(&mut nowhere);
     }
 
-    pub(super) fn say(&mut self, body: Body) -> Outcome {
+    pub(super) fn apply(&mut self, body: Body) -> Outcome {
         self.command(&Command::internal(1_700_000_000_000, body))
     }
 
-    pub(super) fn say_once(&mut self, request: Request, body: Body) -> Outcome {
+    pub(super) fn apply_once(&mut self, request: Request, body: Body) -> Outcome {
         self.command(&Command::once(request, 1_700_000_000_000, body))
     }
 
     #[track_caller]
     pub(super) fn ok(&mut self, body: Body) -> Answer {
-        let outcome = self.say(body);
+        let outcome = self.apply(body);
         assert!(outcome.error().is_none(), "refused: {}", outcome.error().unwrap());
-        self.said = self.state.revision();
-        if !self.primaries_wait {
+        self.last_revision = self.state.revision();
+        if !self.manual_activation {
             let last = self.last.take();
             self.activate_all();
             self.last = last;
@@ -116,7 +116,7 @@ impl World {
 
     #[track_caller]
     pub(super) fn refused(&mut self, body: Body) -> ErrorCode {
-        let outcome = self.say(body);
+        let outcome = self.apply(body);
         code(&outcome).unwrap_or_else(|| panic!("accepted: {outcome:?}"))
     }
 
@@ -147,7 +147,7 @@ impl World {
         for (sds, proposals) in ready {
             let process_id = self.state.sds(sds).unwrap().registration.as_ref().unwrap().process.as_bytes().to_vec();
             let outcome =
-                self.say(Body::ReconfigurePgs(proto::ReconfigurePgs { sds_id: sds.get(), process_id, proposals }));
+                self.apply(Body::ReconfigurePgs(proto::ReconfigurePgs { sds_id: sds.get(), process_id, proposals }));
             let Some(Answer::Reconfigured(answer)) = outcome.result else { panic!("{outcome:?}") };
             assert!(answer.results.iter().all(|result| result.accepted), "{answer:?}");
         }
@@ -226,7 +226,7 @@ pub(super) fn register_sdc(name: &str, process: u8) -> Body {
 }
 
 /// Splits pool `p` into `pg_count` placement groups.
-pub(super) fn double(pg_count: u32) -> Body {
+pub(super) fn split_pgs(pg_count: u32) -> Body {
     Body::DoubleGroups(proto::DoubleGroups { pool: "p".into(), pg_count })
 }
 
@@ -249,7 +249,7 @@ pub(super) fn returned(n: u8, process: u8, incarnation: u64) -> Body {
 }
 
 /// Combines single-verdict commands into one batch.
-pub(super) fn judge(bodies: impl IntoIterator<Item = Body>) -> Body {
+pub(super) fn batch_verdicts(bodies: impl IntoIterator<Item = Body>) -> Body {
     let verdict = |body| match body {
         Body::SdsLost(lost) => proto::sds_verdict::Verdict::Lost(lost),
         Body::SdsReturned(returned) => proto::sds_verdict::Verdict::Returned(returned),

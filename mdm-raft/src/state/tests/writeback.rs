@@ -33,7 +33,7 @@ fn proven_dead(n: u8, process: u8) -> Body {
 }
 
 #[test]
-fn a_restarted_copy_joins_while_another_one_has_its_memory() {
+fn a_restarted_replica_resyncs_while_another_has_the_unflushed_writes() {
     let (mut world, pg) = two();
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1), "2 has what was acknowledged");
@@ -54,7 +54,7 @@ fn a_restarted_copy_joins_while_another_one_has_its_memory() {
 }
 
 #[test]
-fn the_only_copy_restarts_and_goes_on_under_another_id() {
+fn the_only_replica_restarts_with_a_new_volatility_id() {
     let (mut world, pg) = two();
     world.ok(lost(2, 2));
     world.ok(register_sds(1, 11, 2));
@@ -64,20 +64,20 @@ fn the_only_copy_restarts_and_goes_on_under_another_id() {
 /// Both SDSs time out, so either may still have its unflushed writes. Then the first restarts.
 fn one_restarts_while_the_other_is_silent() -> (World, u32) {
     let (mut world, pg) = two();
-    world.ok(super::world::judge([lost(1, 1), lost(2, 2)]));
+    world.ok(super::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
     world.ok(register_sds(1, 11, 2));
     (world, pg)
 }
 
 #[test]
-fn nobody_serves_while_the_other_copy_may_have_its_memory() {
+fn the_pg_waits_while_the_other_replica_may_have_unflushed_writes() {
     let (mut world, pg) = two();
-    world.ok(super::world::judge([lost(1, 1), lost(2, 2)]));
+    world.ok(super::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
     assert_eq!(present(&world, pg), (vec![(1, 1), (2, 1)], None, 1));
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(1, 2), (2, 1)], None, 1), "2 was silent: it may live and remember");
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
-    assert!(world.pg(pg).forgot.contains(&DeviceId(1)));
+    assert!(world.pg(pg).lost_unflushed.contains(&DeviceId(1)));
 
     world.ok(register_sds(2, 12, 2));
     assert_eq!(
@@ -86,50 +86,50 @@ fn nobody_serves_while_the_other_copy_may_have_its_memory() {
         "all have restarted: both have what is on disks"
     );
     assert_eq!(world.pg(pg).config.volatility, VolatilityId(2));
-    assert!(world.pg(pg).config.primary.is_some() && world.pg(pg).forgot.is_empty());
+    assert!(world.pg(pg).config.primary.is_some() && world.pg(pg).lost_unflushed.is_empty());
 }
 
 #[test]
-fn a_copy_that_comes_back_with_its_memory_goes_on_alone() {
+fn a_replica_that_returns_with_its_unflushed_writes_continues_alone() {
     let (mut world, pg) = one_restarts_while_the_other_is_silent();
     world.ok(returned(2, 2, 1));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1), "the other one joins");
 }
 
 #[test]
-fn a_process_that_is_proven_dead_remembers_nothing() {
+fn a_process_proven_dead_has_no_unflushed_writes() {
     let (mut world, pg) = two();
-    world.ok(super::world::judge([proven_dead(1, 1), proven_dead(2, 2)]));
+    world.ok(super::world::batch_verdicts([proven_dead(1, 1), proven_dead(2, 2)]));
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(1, 2)], Some(1), 2));
 }
 
 /// Both SDSs are shut down cleanly in quick succession, and the first does not return.
 #[test]
-fn groups_say_whose_memory_they_wait_for_until_it_is_proven_gone() {
-    let (mut world, pg) = unanswered();
+fn pgs_name_the_server_whose_unflushed_writes_they_wait_for() {
+    let (mut world, pg) = unactivated();
     for n in [1, 2] {
         let Body::SdsLost(mut stopped) = lost(n, n) else { unreachable!() };
         stopped.announced = true;
         world.ok(Body::SdsLost(stopped));
     }
-    assert!(world.state.awaited_memories().is_empty(), "nobody is there who could go on");
+    assert!(world.state.servers_with_unflushed_writes().is_empty(), "nobody is there who could go on");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(present(&world, pg).1, None);
-    assert_eq!(world.state.awaited_memories().into_iter().collect::<Vec<_>>(), [SdsId(1)]);
-    world.ok(super::world::judge([proven_dead(1, 1)]));
+    assert_eq!(world.state.servers_with_unflushed_writes().into_iter().collect::<Vec<_>>(), [SdsId(1)]);
+    world.ok(super::world::batch_verdicts([proven_dead(1, 1)]));
     assert_eq!(present(&world, pg), (vec![(2, 2)], Some(2), 3));
-    assert!(world.state.awaited_memories().is_empty());
+    assert!(world.state.servers_with_unflushed_writes().is_empty());
 }
 
 /// The site returns after a power loss, and SDS 2 refuses its disk.
 #[test]
-fn a_device_that_nobody_has_open_remembers_nothing() {
+fn a_closed_device_has_no_unflushed_writes() {
     let (mut world, pg) = two();
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1), "nobody has noticed yet that 2 was down, too");
     // That epoch was never activated, so the replica on SDS 1 can still be chosen.
-    let (mut world, pg) = unanswered();
+    let (mut world, pg) = unactivated();
     world.ok(register_sds(1, 11, 2));
     world.ok(start_without(2, 12));
     assert_eq!(present(&world, pg).1, None, "its former process may live, for all that is known");
@@ -142,9 +142,9 @@ fn a_device_that_nobody_has_open_remembers_nothing() {
 }
 
 #[test]
-fn a_copy_that_came_back_empty_remembers_nothing() {
+fn an_emptied_replica_has_no_unflushed_writes() {
     let (mut world, pg) = two();
-    world.ok(super::world::judge([lost(1, 1), lost(2, 2)]));
+    world.ok(super::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
     let Body::RegisterComponent(mut empty) = register_sds(1, 11, 2) else { unreachable!() };
     empty.devices[0].empty = true;
     world.ok(Body::RegisterComponent(empty));
@@ -154,9 +154,9 @@ fn a_copy_that_came_back_empty_remembers_nothing() {
 }
 
 #[test]
-fn a_forced_promotion_of_the_copy_that_waits_is_another_memory() {
+fn promoting_the_waiting_replica_changes_the_volatility_id() {
     let (mut world, pg) = two();
-    world.ok(super::world::judge([lost(1, 1), lost(2, 2)]));
+    world.ok(super::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
     world.ok(register_sds(1, 11, 2));
     world.ok(Body::FreezePg(proto::FreezePg { pool: "p".into(), index: pg, device_id: 1 }));
     world.ok(Body::PromotePg(proto::PromotePg {
@@ -170,7 +170,7 @@ fn a_forced_promotion_of_the_copy_that_waits_is_another_memory() {
 }
 
 #[test]
-fn in_a_sync_pool_a_restarted_copy_stays() {
+fn in_a_sync_pool_a_restarted_replica_stays_in_sync() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     let pg = world.pg_between(1, 2);
@@ -179,35 +179,35 @@ fn in_a_sync_pool_a_restarted_copy_stays() {
 }
 
 /// Like `two`, with a third server and without automatic activation (S11).
-fn unanswered() -> (World, u32) {
-    let mut world = World { primaries_wait: true, ..World::with_policy(3, proto::WritePolicy::Writeback) };
+fn unactivated() -> (World, u32) {
+    let mut world = World { manual_activation: true, ..World::with_policy(3, proto::WritePolicy::Writeback) };
     world.ok(create_volume("v", GIB));
     let pg = world.pg_between(1, 2);
     (world, pg)
 }
 
 #[test]
-fn who_has_everything_and_its_memory_is_waited_for_while_nobody_has_answered() {
-    let (mut world, pg) = unanswered();
+fn a_holder_with_unflushed_writes_is_awaited_before_activation() {
+    let (mut world, pg) = unactivated();
     world.ok(lost(1, 1));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1));
     world.ok(register_sds(2, 12, 2));
     assert_eq!(present(&world, pg), (vec![(2, 2)], None, 2), "1 was silent: it may live and remember");
     world.ok(returned(1, 1, 1));
     assert_eq!(present(&world, pg), (vec![(1, 1)], Some(1), 3), "nothing is lost, and nobody need believe it");
-    assert!(world.pg(pg).forgot.contains(&DeviceId(2)), "2 may yet be chosen");
+    assert!(world.pg(pg).lost_unflushed.contains(&DeviceId(2)), "2 may yet be chosen");
     world.activate_all();
-    assert!(world.pg(pg).forgot.is_empty(), "it may not any more");
+    assert!(world.pg(pg).lost_unflushed.is_empty(), "it may not any more");
 }
 
 #[test]
-fn who_has_everything_but_its_memory_is_chosen_last_and_under_another_id() {
+fn a_restarted_holder_is_chosen_last_with_a_new_volatility_id() {
     for (proven, expected) in [(true, (vec![(1, 2)], Some(1), 2)), (false, (vec![(2, 1)], None, 1))] {
-        let (mut world, pg) = unanswered();
+        let (mut world, pg) = unactivated();
         world.ok(register_sds(1, 11, 2));
         assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1));
         assert_eq!(world.pg(pg).holders, [member(1, 2), member(2, 1)]);
-        assert!(world.pg(pg).forgot.contains(&DeviceId(1)), "it lacks what was not flushed");
+        assert!(world.pg(pg).lost_unflushed.contains(&DeviceId(1)), "it lacks what was not flushed");
         world.ok(if proven { proven_dead(2, 2) } else { lost(2, 2) });
         assert_eq!(present(&world, pg), expected, "2 is proven dead: {proven}");
     }

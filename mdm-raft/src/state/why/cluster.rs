@@ -2,8 +2,8 @@
 
 use pflex_proto::ids::Revision;
 
-use super::{Cause, Explanation, LISTED, by, says};
-use crate::state::{State, filling::room_causes};
+use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at};
+use crate::state::{State, filling::capacity_causes};
 
 impl State {
     pub(super) fn why_cluster(&self) -> Explanation {
@@ -11,7 +11,7 @@ impl State {
         causes.extend(self.frozen_causes());
         let lost = self.sds.values().filter(|sds| !sds.alive && sds.registration.is_some()).map(|s| self.sds_cause(s));
         causes.extend(lost);
-        causes.extend(self.pools.values().flat_map(room_causes));
+        causes.extend(self.pools.values().flat_map(capacity_causes));
         causes.extend(self.pools.values().filter(|pool| self.pool_state(pool) != "ok").map(|p| self.pool_cause(p)));
         let state = match self.pools.values().map(|pool| self.pool_state(pool)).max_by_key(|state| severity(state)) {
             _ if self.is_recovering() => "recovering",
@@ -20,7 +20,7 @@ impl State {
             Some(state) => state,
         };
         if causes.is_empty() {
-            causes.push(says("all registered servers are active and all replicas are in sync"));
+            causes.push(cause("all registered servers are active and all replicas are in sync"));
         }
         Explanation { object: "cluster".to_owned(), state: state.to_owned(), causes }
     }
@@ -32,19 +32,16 @@ impl State {
         if self.is_recovering() {
             let what = "it was restored from a backup, which may be outdated, so no IO is served yet; start all \
                         servers, wait until they have reported, then run `pflex cluster end-recovery`";
-            causes.push(by(what, restored));
+            causes.push(cause_at(what, restored));
         }
-        causes.extend(self.pools_waiting_for_servers().into_iter().map(|(_, what)| by(what, restored)));
-        causes.extend(
-            self.awaited_sds()
-                .into_iter()
-                .filter(|sds| !self.has_returned(*sds))
-                .map(|sds| by(format!("{} not reported since the restore", self.what_is_awaited(sds)), restored)),
-        );
-        let unknown: Vec<String> = self.unknown_groups().map(|row| row.pg.to_string()).take(LISTED).collect();
+        causes.extend(self.pools_waiting_for_servers().into_iter().map(|(_, what)| cause_at(what, restored)));
+        causes.extend(self.awaited_sds().into_iter().filter(|sds| !self.has_returned(*sds)).map(|sds| {
+            cause_at(format!("{} not reported since the restore", self.describe_awaited_sds(sds)), restored)
+        }));
+        let unknown: Vec<String> = self.unknown_pgs().map(|row| row.pg.to_string()).take(MAX_LISTED_PGS).collect();
         if !unknown.is_empty() {
             let what = format!("PGs {} are on devices but not in the backup; their data is kept", unknown.join(", "));
-            causes.push(says(what));
+            causes.push(cause(what));
         }
         causes
     }
@@ -60,7 +57,7 @@ impl State {
                      tokens meanwhile",
                     pool.id, freeze.device, pool.name
                 );
-                by(what, freeze.at)
+                cause_at(what, freeze.at)
             })
             .collect()
     }

@@ -2,7 +2,7 @@
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
-use super::{Cause, Explanation, by, says, time_left};
+use super::{Cause, Explanation, cause, cause_at, time_left};
 use crate::state::{
     State,
     model::{Component, Kind, Sdc, Sds},
@@ -12,9 +12,9 @@ impl State {
     pub(super) fn why_sds(&self, sds: &Sds, now: LogTime) -> Explanation {
         let state = match (&sds.registration, sds.alive) {
             _ if sds.maintenance.is_some() => "in maintenance",
-            _ if sds.is_preparing() => "being prepared for maintenance",
+            _ if sds.is_preparing_maintenance() => "being prepared for maintenance",
             (Some(_), true) if self.is_sds_draining(sds.id) => {
-                match self.devices_of(sds.id).any(|d| self.copies_on(d.id) > 0) {
+                match self.devices_of(sds.id).any(|d| self.replicas_on(d.id) > 0) {
                     true => "being drained",
                     false => "drained",
                 }
@@ -24,46 +24,46 @@ impl State {
             (Some(_), false) => "lost",
         };
         let mut causes = vec![self.sds_cause(sds)];
-        causes.extend(sds.protected.filter(|_| sds.is_preparing()).map(|since| {
+        causes.extend(sds.protected.filter(|_| sds.is_preparing_maintenance()).map(|since| {
             let what = "it is draining for protected maintenance, which begins once all its replicas have moved; \
                         cancel with `pflex sds maintenance exit`";
-            by(what, since.revision)
+            cause_at(what, since.revision)
         }));
         causes.extend(sds.maintenance.map(|since| {
             let what = "it is in maintenance: it receives no primaries or replicas, and its replicas are not rebuilt \
                         while it is down; end that with `pflex sds maintenance exit`";
-            by(what, since.revision)
+            cause_at(what, since.revision)
         }));
         causes.extend(self.devices_of(sds.id).flat_map(|device| self.drain_causes(device, now)));
-        causes.extend(self.flapping(Component { kind: Kind::Sds, id: sds.id.get() }));
+        causes.extend(self.flapping_causes(Component { kind: Kind::Sds, id: sds.id.get() }));
         if self.awaited_sds().contains(&sds.id) && !self.has_returned(sds.id) {
             causes.insert(
                 0,
-                says(format!(
+                cause(format!(
                     "{} not reported since the cluster was restored from a backup",
-                    self.what_is_awaited(sds.id)
+                    self.describe_awaited_sds(sds.id)
                 )),
             );
         }
         causes.extend(self.devices_of(sds.id).map(|device| self.device_cause(device)));
-        causes.extend(self.last_deed(&format!("sds {}", sds.name)));
+        causes.extend(self.last_change(&format!("sds {}", sds.name)));
         Explanation { object: format!("sds {}", sds.name), state: state.to_owned(), causes }
     }
 
     pub(super) fn sds_cause(&self, sds: &Sds) -> Cause {
         let name = &sds.name;
         let Some(registration) = &sds.registration else {
-            return says(format!("server {name} has never registered; check that it is running under this name"));
+            return cause(format!("server {name} has never registered; check that it is running under this name"));
         };
         let component = Component { kind: Kind::Sds, id: sds.id.get() };
         let health = self.health_of(component).map(|health| health.why.clone()).unwrap_or_default();
         let last = self.last_event(&format!("sds {name}"), &["sds.lost", "sds.return", "component.register"]);
         let revision = last.map_or(Revision(0), |event| event.revision);
         if sds.alive {
-            by(format!("server {name} is active (process {}): {health}", registration.process), revision)
+            cause_at(format!("server {name} is active (process {}): {health}", registration.process), revision)
         } else {
             let planned = sds.maintenance.map_or("", |_| "in maintenance and ");
-            by(format!("server {name} is {planned}down: {health}"), revision)
+            cause_at(format!("server {name} is {planned}down: {health}"), revision)
         }
     }
 
@@ -72,51 +72,55 @@ impl State {
         let mut explanation = self.why_component(component, &sdc.name);
         if sdc.registration.is_none() {
             explanation.state = "never seen".to_owned();
-            explanation.causes.insert(0, says("it has never registered; check that it is running under this name"));
+            explanation.causes.insert(0, cause("it has never registered; check that it is running under this name"));
         }
-        let unreached = self.unreached().filter(|(client, _)| client.id == sdc.id);
-        explanation.causes.extend(unreached.map(|(_, one)| says(format!("it {}", self.unreached_words(one, now)))));
+        let unreached = self.unreachable_servers().filter(|(client, _)| client.id == sdc.id);
+        explanation
+            .causes
+            .extend(unreached.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
         let volumes = self.mappings.values().filter(|mapping| mapping.sdc == sdc.id).count();
-        explanation.causes.push(says(format!("{volumes} volumes are mapped to it")));
+        explanation.causes.push(cause(format!("{volumes} volumes are mapped to it")));
         explanation
     }
 
     pub(super) fn why_component(&self, component: Component, name: &str) -> Explanation {
         let object = format!("{} {name}", component.kind);
         let health = self.health_of(component);
-        let mut causes: Vec<Cause> =
-            health.map(|h| by(format!("it is {}: {}", h.status.label(), h.why), h.revision)).into_iter().collect();
-        causes.extend(self.flapping(component));
-        causes.extend(self.last_deed(&object));
+        let mut causes: Vec<Cause> = health
+            .map(|h| cause_at(format!("it is {}: {}", h.status.label(), h.why), h.revision))
+            .into_iter()
+            .collect();
+        causes.extend(self.flapping_causes(component));
+        causes.extend(self.last_change(&object));
         let state = health.map_or_else(|| "unknown".to_owned(), |health| health.status.to_string());
         Explanation { object, state, causes }
     }
 
     /// Returns how often an SDS went down in the last minute, hour and day of log time.
-    pub fn losses_of(&self, sds: SdsId) -> [u32; 3] {
-        self.oscillation_of(Component { kind: Kind::Sds, id: sds.get() }, self.log_time())
+    pub fn sds_failure_counts(&self, sds: SdsId) -> [u32; 3] {
+        self.failure_counts(Component { kind: Kind::Sds, id: sds.get() }, self.log_time())
     }
 
     /// Explains a component's repeated failures, and any readmission delay that results.
-    fn flapping(&self, component: Component) -> Vec<Cause> {
+    fn flapping_causes(&self, component: Component) -> Vec<Cause> {
         let now = self.log_time();
-        let [minute, hour, day] = self.oscillation_of(component, now);
+        let [minute, hour, day] = self.failure_counts(component, now);
         let mut causes = Vec::new();
         if day > 1 {
             let what = format!(
                 "it went stale or down {minute} times in the last minute, {hour} in the last hour, {day} in the \
                  last day"
             );
-            causes.push(says(what));
+            causes.push(cause(what));
         }
         let sds = self.sds(component.id.into()).filter(|sds| component.kind == Kind::Sds && !sds.alive);
-        if let Some(until) = sds.and_then(|sds| self.sds_kept_out(sds.id, now)) {
+        if let Some(until) = sds.and_then(|sds| self.sds_readmission_time(sds.id, now)) {
             let wait = time_left(now, until);
             let what = format!(
                 "it has failed so often that its readmission is delayed by another {wait}, even if it is running \
                  (limited by readmission.most_ms)"
             );
-            causes.push(says(what));
+            causes.push(cause(what));
         }
         causes
     }

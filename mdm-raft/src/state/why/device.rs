@@ -4,46 +4,49 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-use super::{Cause, Explanation, by, says, time_left};
-use crate::state::{Outlook, State, model::Device};
+use super::{Cause, Explanation, cause, cause_at, time_left};
+use crate::state::{RebuildOutlook, State, model::Device};
 
 impl State {
     pub(super) fn why_device(&self, device: &Device, now: LogTime) -> Explanation {
         let mut causes = vec![self.device_cause(device)];
         causes.extend(self.drain_causes(device, now));
-        if let Some(until) = self.device_kept_out(device.id, self.log_time()).filter(|_| !device.alive) {
-            let losses = device.losses.counts(self.log_time())[1];
-            causes.push(says(format!(
+        if let Some(until) = self.device_readmission_time(device.id, self.log_time()).filter(|_| !device.alive) {
+            let losses = device.failures.counts(self.log_time())[1];
+            causes.push(cause(format!(
                 "it failed {losses} times within an hour, so its readmission is delayed by another {}",
                 time_left(now, until)
             )));
         }
-        if let Some(until) = device.without_room(now) {
-            causes.push(says(format!(
+        if let Some(until) = device.out_of_space_until(now) {
+            causes.push(cause(format!(
                 "it ran out of space, and receives no replicas for another {}",
                 time_left(now, until)
             )));
         }
-        causes.extend(device.slow.as_ref().map(|why| says(format!("it is slow: {why}"))));
+        causes.extend(device.slow.as_ref().map(|why| cause(format!("it is slow: {why}"))));
         if let Some(faults) = &device.faults {
-            causes.push(says(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.words())));
+            causes.push(cause(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.describe())));
         }
         let (mut in_sync, mut joining) = (0, 0);
-        let places = device.pool.map(|pool| self.places_of(pool, now));
-        let mut outlooks: BTreeMap<Outlook, u32> = BTreeMap::new();
+        let replica_targets = device.pool.map(|pool| self.replica_targets(pool, now));
+        let mut outlooks: BTreeMap<RebuildOutlook, u32> = BTreeMap::new();
         for pg in self.pgs.values().filter(|pg| pg.replicas.contains(&device.id)) {
             match pg.config.member(device.id) {
                 Some(_) => in_sync += 1,
                 None => joining += 1,
             }
-            if let Some(outlook) = places.as_ref().and_then(|places| self.outlook(pg, device.id, places)) {
+            if let Some(outlook) = replica_targets
+                .as_ref()
+                .and_then(|replica_targets| self.rebuild_outlook(pg, device.id, replica_targets))
+            {
                 *outlooks.entry(outlook).or_default() += 1;
             }
         }
-        causes.push(says(format!("it holds {in_sync} in-sync and {joining} out-of-sync replicas")));
+        causes.push(cause(format!("it holds {in_sync} in-sync and {joining} out-of-sync replicas")));
         causes.extend(outlooks.iter().map(|(outlook, copies)| match copies {
-            1 => says(format!("for 1 replica on it: {outlook}")),
-            copies => says(format!("for {copies} replicas on it: {outlook}")),
+            1 => cause(format!("for 1 replica on it: {outlook}")),
+            copies => cause(format!("for {copies} replicas on it: {outlook}")),
         }));
         causes.extend(self.sds(device.sds).filter(|sds| !sds.alive).map(|sds| self.sds_cause(sds)));
         let state = if device.alive { "in service" } else { "out of service" };
@@ -54,24 +57,27 @@ impl State {
     pub(super) fn drain_causes(&self, device: &Device, now: LogTime) -> Vec<Cause> {
         let Some(since) = device.draining else {
             let what = "its protected maintenance has ended; it is refilled once it is in service";
-            return device.owed.then(|| says(what.to_owned())).into_iter().collect();
+            return device.needs_refill.then(|| cause(what.to_owned())).into_iter().collect();
         };
-        let left = self.copies_on(device.id);
+        let left = self.replicas_on(device.id);
         let what = match left {
-            0 if device.lent => format!("device {} is empty until the protected maintenance ends", device.id),
+            0 if device.drain_is_temporary => {
+                format!("device {} is empty until the protected maintenance ends", device.id)
+            }
             0 => format!("device {} is drained and empty: it can be removed", device.id),
             left => format!("device {} is draining: {left} replicas are still to move", device.id),
         };
-        let mut causes = vec![by(what, since.revision)];
-        let waits = device.pool.filter(|_| left > 0).map(|pool| self.drain_waits_for(pool, &self.places_of(pool, now)));
-        causes.extend(waits.into_iter().flatten().map(says));
+        let mut causes = vec![cause_at(what, since.revision)];
+        let waits =
+            device.pool.filter(|_| left > 0).map(|pool| self.drain_waits_for(pool, &self.replica_targets(pool, now)));
+        causes.extend(waits.into_iter().flatten().map(cause));
         causes
     }
 
     pub(super) fn device_cause(&self, device: &Device) -> Cause {
         let sds = self.sds(device.sds).map_or_else(|| device.sds.to_string(), |sds| sds.name.clone());
         if device.alive {
-            return says(format!("device {} ({}) on server {sds} is in service", device.id, device.path));
+            return cause(format!("device {} ({}) on server {sds} is in service", device.id, device.path));
         }
         if let Some(refused) = &device.refused {
             let told =
@@ -81,13 +87,13 @@ impl State {
                 device.id,
                 device.path,
                 refused.why,
-                self.refusal_outlook(device)
+                self.describe_refused_device(device)
             );
-            return by(what, told.map_or(Revision(0), |event| event.revision));
+            return cause_at(what, told.map_or(Revision(0), |event| event.revision));
         }
         let last = self.last_event(&format!("sds {sds}"), &["device.lost", "sds.lost", "component.register"]);
         let why = last.map(|event| format!("; last event of its server: {}", event.what)).unwrap_or_default();
-        by(
+        cause_at(
             format!("device {} ({}) on server {sds} is down{why}", device.id, device.path),
             last.map_or(Revision(0), |event| event.revision),
         )

@@ -12,7 +12,7 @@ mod volume;
 use pflex_common::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PgIndex, PoolId, Revision};
 
-use super::{State, model::Told};
+use super::{State, model::ObjectEvent};
 
 /// One reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,13 +35,13 @@ pub struct Explanation {
 }
 
 /// The maximum number of placement groups (PGs) listed individually; the rest are counted.
-const LISTED: usize = 8;
+const MAX_LISTED_PGS: usize = 8;
 
-fn says(what: impl Into<String>) -> Cause {
+fn cause(what: impl Into<String>) -> Cause {
     Cause { what: what.into(), revision: None }
 }
 
-fn by(what: impl Into<String>, revision: Revision) -> Cause {
+fn cause_at(what: impl Into<String>, revision: Revision) -> Cause {
     Cause { what: what.into(), revision: Some(revision).filter(|revision| revision.get() != 0) }
 }
 
@@ -105,15 +105,15 @@ impl State {
         found
     }
 
-    fn last_event(&self, object: &str, kinds: &[&str]) -> Option<Told<'_>> {
-        let mut told = self.events.values().rev().filter_map(|event| event.told_of(object));
+    fn last_event(&self, object: &str, kinds: &[&str]) -> Option<ObjectEvent<'_>> {
+        let mut told = self.events.values().rev().filter_map(|event| event.for_object(object));
         told.find(|told| kinds.is_empty() || kinds.contains(&told.kind))
     }
 
     /// Returns the object's latest audit event as a cause.
-    fn last_deed(&self, object: &str) -> Option<Cause> {
+    fn last_change(&self, object: &str) -> Option<Cause> {
         let event = self.last_event(object, &[])?;
-        Some(by(format!("last change: {} ({}), by {}", event.what, event.kind, event.who), event.revision))
+        Some(cause_at(format!("last change: {} ({}), by {}", event.what, event.kind, event.who), event.revision))
     }
 }
 

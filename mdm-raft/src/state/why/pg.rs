@@ -2,12 +2,12 @@
 
 use pflex_proto::ids::{DeviceId, LogTime};
 
-use super::{Cause, Explanation, by, says};
+use super::{Cause, Explanation, cause, cause_at};
 use crate::state::{PgState, State, model::Pg};
 
 impl State {
     pub(super) fn why_pg(&self, pg: &Pg, now: LogTime) -> Explanation {
-        let places = self.places_of(pg.id.pool, now);
+        let replica_targets = self.replica_targets(pg.id.pool, now);
         let state = match self.pg_state(pg) {
             PgState::Active => "active",
             PgState::Degraded => "degraded",
@@ -15,22 +15,24 @@ impl State {
         };
         let config = &pg.config;
         let event = self.event(pg.since).map(|e| format!(": {}: {}", e.object, e.what)).unwrap_or_default();
-        let mut causes =
-            vec![by(format!("it has been in epoch {} since revision {}{event}", config.epoch, pg.since), pg.since)];
+        let mut causes = vec![cause_at(
+            format!("it has been in epoch {} since revision {}{event}", config.epoch, pg.since),
+            pg.since,
+        )];
         if let Some(freeze) = self.freeze_of(pg.id) {
             let what = format!("it is frozen for a forced promotion of its replica on device {}", freeze.device);
-            causes.push(by(what, freeze.at));
+            causes.push(cause_at(what, freeze.at));
         }
         if !pg.is_activated() {
-            let others = pg.fallback().map(|member| member.device.to_string()).collect::<Vec<_>>().join(", ");
+            let others = pg.fallback_replicas().map(|member| member.device.to_string()).collect::<Vec<_>>().join(", ");
             let what = "this epoch is not activated yet";
-            causes.push(by(
+            causes.push(cause_at(
                 format!("{what}: the replica on device {others} also has all writes and can still become primary"),
                 pg.since,
             ));
         }
         if pg.forced {
-            causes.push(by(
+            causes.push(cause_at(
                 "its replica was promoted by force: writes that only the previous in-sync replicas had are lost",
                 pg.since,
             ));
@@ -40,22 +42,25 @@ impl State {
             let member = config.member(*device);
             let role = match member {
                 Some(_) if config.primary == Some(*device) => "the primary",
-                Some(_) if pg.forgot.contains(device) => {
+                Some(_) if pg.lost_unflushed.contains(device) => {
                     "in sync but restarted: it waits for another replica, which may still have unflushed writes \
                      (`pflex pg force-promote` discards those)"
                 }
                 None if pg.is_complete_on(*device) => {
                     "out of sync, but has all writes until the current epoch is activated"
                 }
-                None if pg.newcomer() == Some(*device) => "resyncing as the target of a move",
+                None if pg.move_target() == Some(*device) => "resyncing as the target of a move",
                 Some(member) if self.is_alive(member) => "in sync",
                 Some(_) => "in sync but down: it has writes that the others may lack",
                 None => "out of sync: it lacks writes until it is resynced",
             };
             let device_cause = self.device(*device).map(|device| self.device_cause(device));
-            let Cause { what, revision } = device_cause.unwrap_or_else(|| says("the device was removed"));
-            let outlook = self.outlook(pg, *device, &places).map(|outlook| format!("; {outlook}")).unwrap_or_default();
-            let moves = match (pg.leaving, pg.newcomer()) {
+            let Cause { what, revision } = device_cause.unwrap_or_else(|| cause("the device was removed"));
+            let outlook = self
+                .rebuild_outlook(pg, *device, &replica_targets)
+                .map(|outlook| format!("; {outlook}"))
+                .unwrap_or_default();
+            let moves = match (pg.leaving, pg.move_target()) {
                 (Some(leaving), Some(to)) if leaving == *device => format!(", and is moving to device {to}"),
                 _ => String::new(),
             };
@@ -74,19 +79,19 @@ impl State {
         let list = |devices: &mut dyn Iterator<Item = DeviceId>| {
             devices.map(|device| device.to_string()).collect::<Vec<_>>().join(", ")
         };
-        let mut causes = vec![says(format!(
+        let mut causes = vec![cause(format!(
             "its newest configuration from before the restore is epoch {} of generation {}, in sync on devices {}",
             known.epoch,
             known.generation,
             list(&mut known.in_sync.iter().map(|member| member.device))
         ))];
-        if !choice.silent.is_empty() {
-            let devices = list(&mut choice.silent.iter().map(|member| member.device));
-            causes.push(says(format!("of those, devices {devices} have not reported since the restore")));
+        if !choice.unreported.is_empty() {
+            let devices = list(&mut choice.unreported.iter().map(|member| member.device));
+            causes.push(cause(format!("of those, devices {devices} have not reported since the restore")));
         }
         if !choice.emptied.is_empty() {
             let devices = list(&mut choice.emptied.iter().map(|member| member.device));
-            causes.push(says(format!("of those, devices {devices} have lost their replica")));
+            causes.push(cause(format!("of those, devices {devices} have lost their replica")));
         }
         causes
     }

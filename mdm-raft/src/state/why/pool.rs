@@ -5,31 +5,31 @@ use std::collections::BTreeMap;
 use pflex_common::size::format_size;
 use pflex_proto::ids::{LogTime, Revision};
 
-use super::{Cause, Explanation, LISTED, by, says};
+use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at};
 use crate::{
     placement,
     state::{
         PgState, State,
-        filling::room_causes,
+        filling::capacity_causes,
         model::{JobKind, Pg, Pool},
     },
 };
 
 impl State {
     pub(super) fn why_pool(&self, pool: &Pool, now: LogTime) -> Explanation {
-        let mut causes: Vec<Cause> = room_causes(pool).chain([self.pool_cause(pool)]).collect();
+        let mut causes: Vec<Cause> = capacity_causes(pool).chain([self.pool_cause(pool)]).collect();
         for job in JobKind::ALL.into_iter().filter_map(|kind| self.open_job(pool.id, kind)) {
             let waits = self.job_waits_for(job, now).into_iter().map(|wait| format!(": {wait}"));
             let what = format!("its {} {} is {}{}", job.kind, job.id, job.state, waits.collect::<String>());
-            causes.push(by(what, job.opened.revision));
+            causes.push(cause_at(what, job.opened.revision));
         }
-        if pool.left_alone {
-            causes.push(says(
+        if pool.rebalance_cancelled {
+            causes.push(cause(
                 "automatic rebalancing is off because an operator cancelled a rebalance; it resumes with \
                  `pflex pool rebalance` or when a device is added",
             ));
         }
-        causes.extend(self.worst_groups(pool));
+        causes.extend(self.unhealthy_pg_causes(pool));
         if let Some(scrub) = &pool.scrub {
             let how = match scrub.ended {
                 None => "is running".to_owned(),
@@ -40,10 +40,10 @@ impl State {
                 ),
             };
             let moment = scrub.ended.unwrap_or(scrub.started);
-            causes.push(by(format!("scrub {} {how}", scrub.pass), moment.revision));
+            causes.push(cause_at(format!("scrub {} {how}", scrub.pass), moment.revision));
         }
         let usage = self.usage_of(pool);
-        causes.push(says(format!(
+        causes.push(cause(format!(
             "over-commit limit is {}; {} are provisioned",
             format_size(usage.limit().get()),
             format_size(usage.provisioned.get())
@@ -60,7 +60,7 @@ impl State {
         } else if usage.degraded > 0 {
             "degraded"
         } else {
-            pool.filling.map_or("ok", |filling| filling.stage.word())
+            pool.fullness.map_or("ok", |filling| filling.stage.label())
         }
     }
 
@@ -68,17 +68,17 @@ impl State {
         let usage = self.usage_of(pool);
         let (name, all) = (&pool.name, pool.pg_count);
         match self.pool_state(pool) {
-            "unavailable" => says(format!(
+            "unavailable" => cause(format!(
                 "{} of {all} placement groups of pool {name} are unavailable: no in-sync replica is in service; start \
                  the servers that are down",
                 usage.unavailable
             )),
-            "unplaced" => says(self.describe_unplaced(pool)),
-            "degraded" => says(format!(
+            "unplaced" => cause(self.describe_unplaced(pool)),
+            "degraded" => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
                 usage.degraded, pool.copies
             )),
-            _ => says(format!("all {all} placement groups of pool {name} have {} in-sync replicas", pool.copies)),
+            _ => cause(format!("all {all} placement groups of pool {name} have {} in-sync replicas", pool.copies)),
         }
     }
 
@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Lists the pool's unhealthy PGs, grouped by the command that last changed them, newest first.
-    pub(super) fn worst_groups(&self, pool: &Pool) -> Vec<Cause> {
+    pub(super) fn unhealthy_pg_causes(&self, pool: &Pool) -> Vec<Cause> {
         let mut by_command: BTreeMap<Revision, Vec<&Pg>> = BTreeMap::new();
         for pg in self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) != PgState::Active) {
             by_command.entry(pg.since).or_default().push(pg);
@@ -102,14 +102,14 @@ impl State {
             .into_iter()
             .rev()
             .map(|(revision, groups)| {
-                let ids = groups.iter().take(LISTED).map(|pg| pg.id.to_string()).collect::<Vec<_>>().join(", ");
-                let more = groups.len().saturating_sub(LISTED);
+                let ids = groups.iter().take(MAX_LISTED_PGS).map(|pg| pg.id.to_string()).collect::<Vec<_>>().join(", ");
+                let more = groups.len().saturating_sub(MAX_LISTED_PGS);
                 let more = if more > 0 { format!(" and {more} more") } else { String::new() };
                 let why = self.event(revision).map(|e| format!(": {}: {}", e.object, e.what)).unwrap_or_default();
-                by(format!("PGs {ids}{more} last changed at revision {revision}{why}"), revision)
+                cause_at(format!("PGs {ids}{more} last changed at revision {revision}{why}"), revision)
             })
             .collect();
-        causes.truncate(LISTED);
+        causes.truncate(MAX_LISTED_PGS);
         causes
     }
 }

@@ -2,10 +2,10 @@
 
 use pflex_proto::ids::LogTime;
 
-use super::{Cause, Explanation, says};
+use super::{Cause, Explanation, cause};
 use crate::state::{
     State,
-    filling::room_causes,
+    filling::capacity_causes,
     model::{Volume, VolumeData},
 };
 
@@ -17,14 +17,14 @@ impl State {
             Some(pool) => {
                 state = self.pool_state(pool);
                 causes.push(self.pool_cause(pool));
-                causes.extend(self.worst_groups(pool));
+                causes.extend(self.unhealthy_pg_causes(pool));
             }
-            None => causes.push(says("its pool no longer exists")),
+            None => causes.push(cause("its pool no longer exists")),
         }
-        causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(room_causes));
+        causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(capacity_causes));
         let stalls: Vec<Cause> = self
-            .stalls_of(volume)
-            .map(|(sdc, unreached)| says(format!("client {} {}", sdc.name, self.unreached_words(unreached, now))))
+            .stalled_clients(volume)
+            .map(|(sdc, unreached)| cause(format!("client {} {}", sdc.name, self.describe_unreachable(unreached, now))))
             .collect();
         if !stalls.is_empty() && state == "ok" {
             state = "waiting";
@@ -35,15 +35,15 @@ impl State {
             .filter_map(|mapping| self.sdc(mapping.sdc).map(|sdc| sdc.name.clone()))
             .collect();
         causes.push(match mapped.as_slice() {
-            [] => says("it is not mapped to any client; map it with `pflex volume map`"),
-            names => says(format!("it is mapped to {}{}", names.join(", "), self.writers_words(volume.id))),
+            [] => cause("it is not mapped to any client; map it with `pflex volume map`"),
+            names => cause(format!("it is mapped to {}{}", names.join(", "), self.multi_writer_warning(volume.id))),
         });
         if volume.data == VolumeData::Missing {
-            causes.push(says(
+            causes.push(cause(
                 "no server had data for it after the restore: it was never written, or was deleted after the backup",
             ));
         }
-        causes.extend(self.last_deed(&format!("volume {}", volume.name)));
+        causes.extend(self.last_change(&format!("volume {}", volume.name)));
         Explanation { object: format!("volume {}", volume.name), state: state.to_owned(), causes }
     }
 }

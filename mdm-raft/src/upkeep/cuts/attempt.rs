@@ -12,14 +12,14 @@ use pflex_proto::ids::{Member, PoolId, Revision, SdsId};
 
 use crate::state::{
     State,
-    model::{Cut, CutId},
+    model::{Barrier, BarrierId},
 };
 
 /// Identifies one attempt at a barrier. Orders and replies carry it, so that attempts cannot be confused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AttemptId {
     /// The barrier.
-    pub cut: CutId,
+    pub barrier: BarrierId,
     /// The attempt's number, starting at 1.
     pub attempt: u32,
 }
@@ -37,7 +37,7 @@ pub enum Order {
 
 /// An input to the attempt: a reply from a server or device, or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Heard {
+pub enum AttemptInput {
     /// The server has applied the map.
     Prepared(SdsId),
     /// The primary has closed its gate.
@@ -48,14 +48,14 @@ pub enum Heard {
     /// All writes that the primary had sequenced before closing are durable on every in-sync replica (L7).
     Settled(Member),
     /// The current step timed out.
-    Late,
+    TimedOut,
 }
 
 /// How an attempt ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum AttemptResult {
     /// The barrier held, and all writes before it are durable.
-    Good,
+    Succeeded,
     /// The attempt failed for this reason and must have no effect.
     Failed(String),
 }
@@ -73,44 +73,43 @@ pub enum Step {
 
 /// The state machine of one barrier attempt.
 #[derive(Clone, Debug)]
-pub struct Cutting {
+pub struct BarrierAttempt {
     id: AttemptId,
     since: Revision,
     step: Step,
     servers: BTreeSet<SdsId>,
-    leads: BTreeSet<Member>,
+    primaries: BTreeSet<Member>,
     /// The primaries that have not answered the latest order.
-    silent: BTreeSet<Member>,
+    unanswered: BTreeSet<Member>,
     unprepared: BTreeSet<SdsId>,
     unsettled: BTreeSet<Member>,
     failed: Option<String>,
 }
 
-impl Cutting {
+impl BarrierAttempt {
     /// Starts an attempt. Every primary in the barrier's pools takes part, in the incarnation that the state records.
     /// So does every server with an in-sync replica there, because a secondary unaware of a new primary would keep
     /// acknowledging the old one's writes.
-    pub fn begin(cut: &Cut, state: &State) -> Self {
+    pub fn begin(barrier: &Barrier, state: &State) -> Self {
         let pools: BTreeSet<PoolId> =
-            cut.volumes.iter().filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
-        let groups: Vec<_> = pools.into_iter().flat_map(|pool| state.pgs_of(pool)).collect();
-        let servers: BTreeSet<SdsId> =
-            groups.iter().flat_map(|pg| &pg.config.in_sync).map(|member| member.sds).collect();
-        let lead =
+            barrier.volumes.iter().filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
+        let pgs: Vec<_> = pools.into_iter().flat_map(|pool| state.pgs_of(pool)).collect();
+        let servers: BTreeSet<SdsId> = pgs.iter().flat_map(|pg| &pg.config.in_sync).map(|member| member.sds).collect();
+        let primary_of =
             |pg: &&crate::state::model::Pg| pg.config.primary.and_then(|device| pg.config.member(device).copied());
-        let unserved = groups.iter().find(|pg| lead(pg).is_none());
+        let unserved = pgs.iter().find(|pg| primary_of(pg).is_none());
         let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
-        let leads: BTreeSet<Member> = groups.iter().filter_map(lead).collect();
+        let primaries: BTreeSet<Member> = pgs.iter().filter_map(primary_of).collect();
         Self {
-            id: AttemptId { cut: cut.id, attempt: cut.attempt },
-            since: cut.since,
+            id: AttemptId { barrier: barrier.id, attempt: barrier.attempt },
+            since: barrier.since,
             step: Step::Preparing,
             unprepared: servers.clone(),
             servers,
-            silent: BTreeSet::new(),
-            unsettled: leads.clone(),
-            leads,
-            failed: cut.void.clone().or(unserved),
+            unanswered: BTreeSet::new(),
+            unsettled: primaries.clone(),
+            primaries,
+            failed: barrier.void.clone().or(unserved),
         }
     }
 
@@ -130,7 +129,7 @@ impl Cutting {
         if self.failed.is_some() {
             return Vec::new();
         }
-        let silent = self.silent.iter().copied();
+        let silent = self.unanswered.iter().copied();
         match self.step {
             Step::Preparing => self.unprepared.iter().map(|sds| Order::Prepare(*sds, self.since)).collect(),
             Step::Closing => silent.map(Order::Close).collect(),
@@ -139,52 +138,52 @@ impl Cutting {
     }
 
     /// Handles an input and returns the orders that follow. Ignores duplicate, late and unsolicited replies.
-    pub fn hear(&mut self, heard: Heard) -> Vec<Order> {
+    pub fn handle(&mut self, input: AttemptInput) -> Vec<Order> {
         if self.failed.is_some() {
             return Vec::new();
         }
-        let next = match heard {
-            Heard::Prepared(sds) => {
+        let next = match input {
+            AttemptInput::Prepared(sds) => {
                 let all = self.unprepared.remove(&sds) && self.unprepared.is_empty();
                 (all && self.step == Step::Preparing).then_some(Step::Closing)
             }
-            Heard::Closed(member) if self.step == Step::Closing => {
-                (self.silent.remove(&member) && self.silent.is_empty()).then_some(Step::Opening)
+            AttemptInput::Closed(member) if self.step == Step::Closing => {
+                (self.unanswered.remove(&member) && self.unanswered.is_empty()).then_some(Step::Opening)
             }
-            Heard::Opened(member, unbroken) if self.step == Step::Opening => {
-                if self.silent.remove(&member) && !unbroken {
+            AttemptInput::Opened(member, unbroken) if self.step == Step::Opening => {
+                if self.unanswered.remove(&member) && !unbroken {
                     self.failed = Some(format!("{member} had to resume writes before all primaries had paused them"));
                 }
                 None
             }
             // A primary's writes may be durable before the other primaries have closed.
-            Heard::Settled(member) if self.step >= Step::Closing => {
+            AttemptInput::Settled(member) if self.step >= Step::Closing => {
                 self.unsettled.remove(&member);
                 None
             }
-            Heard::Closed(_) | Heard::Opened(..) | Heard::Settled(_) => None,
-            Heard::Late => {
-                self.failed = Some(self.waits_for());
+            AttemptInput::Closed(_) | AttemptInput::Opened(..) | AttemptInput::Settled(_) => None,
+            AttemptInput::TimedOut => {
+                self.failed = Some(self.describe_blocker());
                 None
             }
         };
         let Some(next) = next else { return Vec::new() };
         self.step = next;
-        self.silent.clone_from(&self.leads);
+        self.unanswered.clone_from(&self.primaries);
         self.orders()
     }
 
     /// Returns the result, or `None` while the attempt is running.
-    pub fn verdict(&self) -> Option<Verdict> {
+    pub fn result(&self) -> Option<AttemptResult> {
         if let Some(why) = &self.failed {
-            return Some(Verdict::Failed(why.clone()));
+            return Some(AttemptResult::Failed(why.clone()));
         }
-        let done = self.step == Step::Opening && self.silent.is_empty() && self.unsettled.is_empty();
-        done.then_some(Verdict::Good)
+        let done = self.step == Step::Opening && self.unanswered.is_empty() && self.unsettled.is_empty();
+        done.then_some(AttemptResult::Succeeded)
     }
 
     /// Describes, for operators, which server or device blocks the attempt.
-    fn waits_for(&self) -> String {
+    fn describe_blocker(&self) -> String {
         let first = |members: &BTreeSet<Member>| members.first().map(ToString::to_string).unwrap_or_default();
         match self.step {
             Step::Preparing => {
@@ -192,9 +191,9 @@ impl Cutting {
                 let first = self.unprepared.first().map(ToString::to_string).unwrap_or_default();
                 format!("{left} of {all} servers have not acknowledged the snapshot barrier, including server #{first}")
             }
-            Step::Closing => format!("{} has not confirmed that writes are paused", first(&self.silent)),
-            Step::Opening if !self.silent.is_empty() => {
-                format!("{} has not confirmed that writes have resumed", first(&self.silent))
+            Step::Closing => format!("{} has not confirmed that writes are paused", first(&self.unanswered)),
+            Step::Opening if !self.unanswered.is_empty() => {
+                format!("{} has not confirmed that writes have resumed", first(&self.unanswered))
             }
             Step::Opening => {
                 format!("{} has not confirmed that earlier writes are durable on all replicas", first(&self.unsettled))

@@ -21,20 +21,20 @@ use crate::{
 
 /// Round n counts as short if it takes at most n times this. The limit grows so that large volumes and slow disks also
 /// finish.
-const SHORT_MS: u64 = 100;
+const SHORT_ROUND_MS: u64 = 100;
 /// The longest that the last round or its barrier may hold IO; shorter than the clients' resend timeout.
-pub(super) const LONGEST_HOLD_MS: u64 = 4_000;
+pub(super) const MAX_HOLD_MS: u64 = 4_000;
 /// Each round halves the remaining data, so even a petabyte needs fewer. Each round keeps a layer until the move ends.
 const MAX_ROUNDS: u32 = 64;
 
 /// The current round of each move, and its start time.
 #[derive(Debug, Default)]
-pub struct Rounds(BTreeMap<VtreeId, (u32, LogTime)>);
+pub struct MoveRounds(BTreeMap<VtreeId, (u32, LogTime)>);
 
-impl Rounds {
+impl MoveRounds {
     /// Returns the commands that follow from the devices' progress reports. Each names its round, so repeating it is
     /// safe.
-    pub fn look(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
+    pub fn poll(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
         let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
         for (tree, moving) in state.all_moves() {
             let (to_tree_id, round) = (moving.to_tree.get(), moving.round);
@@ -42,7 +42,7 @@ impl Rounds {
             self.0.insert(moving.to_tree, (round, since));
             // An abandoned barrier's time counts towards the previous round, which is then not short, so the next
             // barrier holds no IO.
-            if state.cut_of_move(moving).is_some() {
+            if state.barrier_of_move(moving).is_some() {
                 continue;
             }
 
@@ -76,8 +76,8 @@ fn next_step(moving: &Move, is_copied: bool, took_ms: u64) -> Option<MoveStep> {
         // The move's first barrier was abandoned.
         _ if moving.round == 0 => Some(MoveStep::NextRound),
         (true, true) => Some(MoveStep::Switch),
-        (true, false) => (took_ms > LONGEST_HOLD_MS).then_some(MoveStep::Resume),
-        (false, true) if took_ms <= SHORT_MS * u64::from(moving.round) => Some(MoveStep::LastRound),
+        (true, false) => (took_ms > MAX_HOLD_MS).then_some(MoveStep::Resume),
+        (false, true) if took_ms <= SHORT_ROUND_MS * u64::from(moving.round) => Some(MoveStep::LastRound),
         (false, true) => Some(MoveStep::NextRound),
         (false, false) => None,
     }

@@ -5,10 +5,10 @@
 //!
 //! | label | value |
 //! |---|---|
-//! | `pflex.origin` | [`Ledger::origin_ms`] |
-//! | `pflex.since` | [`Ledger::since_ms`] |
+//! | `pflex.origin` | [`RunHistory::origin_ms`] |
+//! | `pflex.since` | [`RunHistory::since_ms`] |
 //! | `pflex.due` | `DUE_MS:NUMBER` |
-//! | `pflex.done` | [`Ledger::done`] |
+//! | `pflex.done` | [`RunHistory::done`] |
 //! | `pflex.levels.N` | entries `NUMBER:LEVEL`, or `NUMBER:LEVEL:VOLUME` for one volume, with spaces between them |
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ const MAX_LEVEL_LABELS: usize = 10;
 
 /// The ledger of one schedule. Times are schedule time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Ledger {
+pub struct RunHistory {
     /// The wall clock at schedule time zero; none until a leader has seen the schedule.
     pub origin_ms: Option<u64>,
     /// When the calendar was set. Its earlier ticks were not missed.
@@ -50,9 +50,9 @@ pub struct Ledger {
     pub levels: BTreeMap<(u64, Option<VolumeId>), usize>,
 }
 
-impl Ledger {
+impl RunHistory {
     /// Reads it. A value that does not parse counts as absent.
-    pub fn of(state: &State, policy: &Policy) -> Self {
+    pub fn load(state: &State, policy: &Policy) -> Self {
         let mut ledger = Self::default();
         for (key, value) in stored(state, policy) {
             match (key.as_str(), numbers(value)) {

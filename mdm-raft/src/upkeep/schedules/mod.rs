@@ -11,6 +11,6 @@ pub mod retention;
 mod scheduler;
 mod timetable;
 
-pub use ledger::Ledger;
+pub use ledger::RunHistory;
 pub use scheduler::{FAILURE_PREFIX, Failure, Scheduler, next_in_ms, prepare_change};
 pub use timetable::{Clocks, time_zone};

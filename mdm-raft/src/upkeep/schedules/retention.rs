@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::VolumeId;
 
-use super::Ledger;
+use super::RunHistory;
 use crate::state::{
     State,
-    model::{Cut, Minute, Policy, Purpose, Tick, Volume},
+    model::{Barrier, BarrierPurpose, Minute, Policy, Tick, Volume},
 };
 
 /// A snapshot of a schedule.
 #[derive(Clone, Copy, Debug)]
-pub struct Kept<'a> {
+pub struct ScheduledSnapshot<'a> {
     /// Its row.
     pub snapshot: &'a Volume,
     /// The N in its name.
@@ -29,26 +29,40 @@ pub struct Kept<'a> {
 pub fn owner<'a>(state: &'a State, snapshot: &Volume) -> Option<(&'a Policy, u64)> {
     let (name, number) = split_name(snapshot)?;
     let policy = state.policy_by_name(name)?;
-    was_taken_by(policy, snapshot, number, || Ledger::has_run(state, policy, number)).then_some((policy, number))
+    was_taken_by(policy, snapshot, number, || RunHistory::has_run(state, policy, number)).then_some((policy, number))
 }
 
 /// A snapshot with its number and level, if it belongs to this schedule.
-pub fn member<'a>(policy: &Policy, ledger: &Ledger, snapshot: &'a Volume) -> Option<Kept<'a>> {
+pub fn scheduled_snapshot<'a>(
+    policy: &Policy,
+    history: &RunHistory,
+    snapshot: &'a Volume,
+) -> Option<ScheduledSnapshot<'a>> {
     let (_, number) = split_name(snapshot).filter(|(name, _)| *name == policy.name)?;
-    let recorded = ledger.level(number, snapshot.of?);
+    let recorded = history.level(number, snapshot.snapshot_of?);
     let level = recorded.unwrap_or_else(|| policy.level(Minute(number)));
-    was_taken_by(policy, snapshot, number, || recorded.is_some()).then_some(Kept { snapshot, number, level })
+    was_taken_by(policy, snapshot, number, || recorded.is_some()).then_some(ScheduledSnapshot {
+        snapshot,
+        number,
+        level,
+    })
 }
 
 /// The schedule's snapshots of a volume, the newest first.
-pub fn kept<'a>(state: &'a State, policy: &Policy, ledger: &Ledger, volume: &Volume) -> Vec<Kept<'a>> {
-    let mut kept: Vec<_> = state.snapshots_of(volume).filter_map(|snapshot| member(policy, ledger, snapshot)).collect();
+pub fn retained<'a>(
+    state: &'a State,
+    policy: &Policy,
+    history: &RunHistory,
+    volume: &Volume,
+) -> Vec<ScheduledSnapshot<'a>> {
+    let mut kept: Vec<_> =
+        state.snapshots_of(volume).filter_map(|snapshot| scheduled_snapshot(policy, history, snapshot)).collect();
     kept.sort_by_key(|one| std::cmp::Reverse(one.snapshot.id));
     kept
 }
 
 /// Those of `kept` that exceed `keep`, counting one more of level `incoming`. Levels that `keep` lacks count as its last one.
-pub fn surplus<'a>(kept: &[Kept<'a>], keep: &[u32], incoming: Option<usize>) -> Vec<&'a Volume> {
+pub fn surplus<'a>(kept: &[ScheduledSnapshot<'a>], keep: &[u32], incoming: Option<usize>) -> Vec<&'a Volume> {
     let mut room = keep.to_vec();
     let mut take_room = |level: usize| {
         let left = room.iter_mut().take(level + 1).last();
@@ -61,60 +75,68 @@ pub fn surplus<'a>(kept: &[Kept<'a>], keep: &[u32], incoming: Option<usize>) -> 
 }
 
 /// The snapshots that the schedule keeps now and would delete with another retention.
-pub fn lost_with<'a>(state: &'a State, policy: &Policy, keep: &[u32]) -> Vec<&'a Volume> {
-    let ledger = Ledger::of(state, policy);
+pub fn deleted_by_retention<'a>(state: &'a State, policy: &Policy, keep: &[u32]) -> Vec<&'a Volume> {
+    let history = RunHistory::load(state, policy);
     let lost_of = |volume| {
-        let kept = kept(state, policy, &ledger, volume);
+        let kept = retained(state, policy, &history, volume);
         let anyway: BTreeSet<VolumeId> = surplus(&kept, &policy.keep, None).iter().map(|row| row.id).collect();
         surplus(&kept, keep, None).into_iter().rev().filter(move |row| !anyway.contains(&row.id))
     };
-    state.followers(policy.id).flat_map(lost_of).collect()
+    state.volumes_on_policy(policy.id).flat_map(lost_of).collect()
 }
 
 /// Whether the end of a `RunTick` cut would delete a snapshot of this volume that must stay. That command derives levels from the
 /// present retention and ignores names, and it must go on doing so on members of every release.
-pub fn tick_deletes_too_much(state: &State, policy: &Policy, ledger: &Ledger, minute: Minute, volume: &Volume) -> bool {
-    let incoming = ledger.level(minute.0, volume.id).unwrap_or_else(|| policy.level(minute));
-    let allowed = surplus(&kept(state, policy, ledger, volume), &policy.keep, Some(incoming));
-    let deleted = state.surplus_of_tick(policy, minute, volume);
+pub fn tick_deletes_too_much(
+    state: &State,
+    policy: &Policy,
+    history: &RunHistory,
+    minute: Minute,
+    volume: &Volume,
+) -> bool {
+    let incoming = history.level(minute.0, volume.id).unwrap_or_else(|| policy.level(minute));
+    let allowed = surplus(&retained(state, policy, history, volume), &policy.keep, Some(incoming));
+    let deleted = state.snapshots_to_prune(policy, minute, volume);
     deleted.iter().any(|row| row.frozen && !allowed.iter().any(|other| other.id == row.id))
 }
 
 /// The same for an open cut, whose schedule or snapshots may have changed since it began.
-pub fn cut_deletes_too_much(state: &State, cut: &Cut) -> bool {
-    let Purpose::Tick(tick) = cut.purpose else { return false };
+pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
+    let BarrierPurpose::Tick(tick) = barrier.purpose else { return false };
     let Some(policy) = state.policy(tick.policy) else { return false };
-    let ledger = Ledger::of(state, policy);
-    let mut volumes = cut.volumes.iter().filter_map(|one| state.volume(one.volume));
-    volumes.any(|volume| tick_deletes_too_much(state, policy, &ledger, tick.minute, volume))
+    let history = RunHistory::load(state, policy);
+    let mut volumes = barrier.volumes.iter().filter_map(|one| state.volume(one.volume));
+    volumes.any(|volume| tick_deletes_too_much(state, policy, &history, tick.minute, volume))
 }
 
 /// The tick of the schedule whose cut is open.
 pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
-    state.all_cuts().find_map(|cut| match cut.purpose {
-        Purpose::Tick(Tick { policy: id, minute }) if id == policy.id => Some(minute),
+    state.all_barriers().find_map(|barrier| match barrier.purpose {
+        BarrierPurpose::Tick(Tick { policy: id, minute }) if id == policy.id => Some(minute),
         _other => None,
     })
 }
 
 /// Records the level of every snapshot of the schedule, and forgets the entries that have none. If they do not all fit, those of
 /// volumes that have left the schedule are forgotten too: nothing deletes their snapshots.
-pub fn pin_levels(state: &State, policy: &Policy, ledger: &mut Ledger) {
-    let members: Vec<_> = state.all_snapshots().filter_map(|snapshot| member(policy, ledger, snapshot)).collect();
+pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
+    let members: Vec<_> =
+        state.all_snapshots().filter_map(|snapshot| scheduled_snapshot(policy, history, snapshot)).collect();
     let open = open_tick(state, policy).map(|minute| minute.0);
-    let pin = |ledger: &mut Ledger, members: &mut dyn Iterator<Item = &Kept<'_>>| {
-        let mut used: BTreeSet<_> = members.flat_map(|it| [(it.number, None), (it.number, it.snapshot.of)]).collect();
+    let pin = |history: &mut RunHistory, members: &mut dyn Iterator<Item = &ScheduledSnapshot<'_>>| {
+        let mut used: BTreeSet<_> =
+            members.flat_map(|it| [(it.number, None), (it.number, it.snapshot.snapshot_of)]).collect();
         used.extend(open.map(|number| (number, None)));
-        let newest = ledger.number;
-        ledger.levels.retain(|key, _| key.0 == newest || used.contains(key));
+        let newest = history.number;
+        history.levels.retain(|key, _| key.0 == newest || used.contains(key));
         for key in used.into_iter().filter(|(_, volume)| volume.is_none()) {
-            ledger.levels.entry(key).or_insert_with(|| policy.level(Minute(key.0)));
+            history.levels.entry(key).or_insert_with(|| policy.level(Minute(key.0)));
         }
     };
-    pin(ledger, &mut members.iter());
-    if !ledger.fits() {
-        let followers: BTreeSet<_> = state.followers(policy.id).map(|volume| Some(volume.id)).collect();
-        pin(ledger, &mut members.iter().filter(|one| followers.contains(&one.snapshot.of)));
+    pin(history, &mut members.iter());
+    if !history.fits() {
+        let followers: BTreeSet<_> = state.volumes_on_policy(policy.id).map(|volume| Some(volume.id)).collect();
+        pin(history, &mut members.iter().filter(|one| followers.contains(&one.snapshot.snapshot_of)));
     }
 }
 
@@ -128,6 +150,6 @@ fn was_taken_by(policy: &Policy, snapshot: &Volume, number: u64, is_recorded: im
     match snapshot.tick {
         Some(tick) => tick == Tick { policy: policy.id, minute: Minute(number) },
         // Cuts and schedules share their ids. An older snapshot is of an earlier schedule with the same name.
-        None => snapshot.taken.is_some_and(|cut| cut.0 > policy.id.0) && is_recorded(),
+        None => snapshot.created_by_barrier.is_some_and(|barrier| barrier.0 > policy.id.0) && is_recorded(),
     }
 }

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{PoolId, VolumeId};
 
 use super::{
-    Clocks, Ledger, ledger, retention,
+    Clocks, RunHistory, ledger, retention,
     timetable::{self, MINUTE_MS, Slot, Timetable},
 };
 use crate::{
     command::{Body, proto},
     state::{
-        Obstacle, State,
+        SnapshotObstacle, State,
         limits::MAX_SNAPSHOTS_PER_VOLUME,
         model::{Minute, Policy, Volume},
     },
@@ -54,7 +54,7 @@ pub struct Scheduler {
     taken: BTreeSet<VolumeId>,
     /// Since when some volume has lacked a snapshot that is due.
     late_since_ms: Option<u64>,
-    next_cut_ms: u64,
+    next_barrier_ms: u64,
     next_step_ms: u64,
     failure: Option<Failure>,
     /// The schedule time of the present run, and of the last one that failed. A run gets one event about its failure.
@@ -64,10 +64,10 @@ pub struct Scheduler {
 }
 
 /// What a step decides by.
-struct View<'a> {
+struct StepContext<'a> {
     state: &'a State,
     policy: &'a Policy,
-    ledger: Ledger,
+    history: RunHistory,
     timetable: Timetable,
     clocks: Clocks,
 }
@@ -84,23 +84,24 @@ impl Scheduler {
         if clocks.log.get() < self.next_step_ms {
             return None;
         }
-        let ledger = Ledger::of(state, policy);
+        let history = RunHistory::load(state, policy);
         // A schedule whose users have taken all its labels still runs, by `RunTick` and log time.
-        if ledger.origin_ms.is_none() && ledger::has_free_label(state, policy) {
+        if history.origin_ms.is_none() && ledger::has_free_label(state, policy) {
             let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
-            return Ledger { origin_ms: Some(origin_now(clocks)), since_ms, ..ledger }.save(state, policy);
+            return RunHistory { origin_ms: Some(origin_now(clocks)), since_ms, ..history }.save(state, policy);
         }
-        let origin_ms = ledger.origin_ms.unwrap_or_else(|| origin_now(clocks));
-        let timetable = Timetable::of(policy, origin_ms).map_err(|why| self.refused(&why, clocks)).ok()?;
-        let (now_ms, reached_ms) = (timetable.now(clocks), ledger.due_ms.max(ledger.since_ms));
+        let origin_ms = history.origin_ms.unwrap_or_else(|| origin_now(clocks));
+        let timetable = Timetable::new(policy, origin_ms).map_err(|why| self.handle_rejection(&why, clocks)).ok()?;
+        let (now_ms, reached_ms) = (timetable.now(clocks), history.due_ms.max(history.since_ms));
         if now_ms + MINUTE_MS < reached_ms {
             // The wall clock was set back. Without a new origin the schedule would pause for as long.
-            return Ledger { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..ledger }.save(state, policy);
+            return RunHistory { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..history }
+                .save(state, policy);
         }
-        let view = View { state, policy, ledger, timetable, clocks };
-        let slot = Some(view.timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &view.ledger));
+        let view = StepContext { state, policy, history, timetable, clocks };
+        let slot = Some(view.timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &view.history));
         self.tick = retention::open_tick(state, policy).or(self.tick.filter(|minute| *minute == policy.last));
-        let recorded = Some(view.ledger.number).filter(|number| *number != view.ledger.done);
+        let recorded = Some(view.history.number).filter(|number| *number != view.history.done);
         match (self.tick.map(|minute| minute.0).or(recorded), slot) {
             (Some(number), _) => self.resume(&view, number, slot),
             (None, Some(slot)) => self.begin(&view, slot),
@@ -112,7 +113,7 @@ impl Scheduler {
     }
 
     /// The last command was refused.
-    pub fn refused(&mut self, why: &str, clocks: Clocks) {
+    pub fn handle_rejection(&mut self, why: &str, clocks: Clocks) {
         self.next_step_ms = clocks.log.get() + RETRY_MS;
         self.fail(Failure { why: format!("{FAILURE_PREFIX}{why}"), volumes: Vec::new() });
     }
@@ -127,14 +128,14 @@ impl Scheduler {
         self.late_since_ms.is_some()
     }
 
-    fn begin(&mut self, view: &View<'_>, slot: Slot) -> Option<Body> {
-        let View { state, policy, ref ledger, clocks, .. } = *view;
-        (self.tick, self.next_cut_ms, self.due_ms) = (None, 0, slot.at_ms);
+    fn begin(&mut self, view: &StepContext<'_>, slot: Slot) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *view;
+        (self.tick, self.next_barrier_ms, self.due_ms) = (None, 0, slot.at_ms);
         self.taken.clear();
-        let volumes: Vec<&Volume> = state.followers(policy.id).collect();
+        let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
         let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&view.full_name(it, number)).is_none());
-        let number = ((slot.at_ms / MINUTE_MS).max(ledger.number + 1)..).find(|number| is_free(*number))?;
-        let handled = view.timetable.latest(handled_ms(policy, ledger));
+        let number = ((slot.at_ms / MINUTE_MS).max(history.number + 1)..).find(|number| is_free(*number))?;
+        let handled = view.timetable.latest(handled_ms(policy, history));
         let of_schedule = timetable::level(&policy.keep, handled.index, slot.index);
         let level_of = |volume: &&Volume| view.missed_level(volume, slot).max(of_schedule);
         let levels: Vec<usize> = volumes.iter().map(level_of).collect();
@@ -142,11 +143,11 @@ impl Scheduler {
         let minute = Minute(number);
         let suits = |volume: &&Volume| {
             state.snapshot_obstacle(volume, &view.name(number)).is_none()
-                && !retention::tick_deletes_too_much(state, policy, ledger, minute, volume)
+                && !retention::tick_deletes_too_much(state, policy, history, minute, volume)
         };
         let is_ordinary = policy.calendar.is_none()
-            && ledger.number == ledger.done
-            && policy.due(Minute::of(clocks.log)) == Some(minute)
+            && history.number == history.done
+            && policy.due(Minute::containing(clocks.log)) == Some(minute)
             && slot.at_ms == number * MINUTE_MS
             && levels.iter().all(|level| *level == policy.level(minute));
         if is_ordinary && volumes.iter().all(suits) {
@@ -154,17 +155,17 @@ impl Scheduler {
             return Some(Body::RunTick(proto::RunTick { policy_id: policy.id.0, minute: number }));
         }
 
-        let mut ledger = Ledger { due_ms: slot.at_ms, number, ..ledger.clone() };
+        let mut history = RunHistory { due_ms: slot.at_ms, number, ..history.clone() };
         // A volume that has missed more gets its own level when it is taken.
-        ledger.levels.insert((number, None), levels.into_iter().min().unwrap_or(0));
-        retention::pin_levels(state, policy, &mut ledger);
-        ledger.save(state, policy)
+        history.levels.insert((number, None), levels.into_iter().min().unwrap_or(0));
+        retention::pin_levels(state, policy, &mut history);
+        history.save(state, policy)
     }
 
     /// Goes on with run `number`. A tick that has become due since replaces it.
-    fn resume(&mut self, view: &View<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
-        let View { state, policy, ref ledger, clocks, .. } = *view;
-        let volumes: Vec<&Volume> = state.followers(policy.id).collect();
+    fn resume(&mut self, view: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *view;
+        let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
         let has_it = |volume: &&&Volume| state.volume_by_name(&view.full_name(volume, number)).is_some();
         self.taken.extend(volumes.iter().filter(has_it).map(|volume| volume.id));
         if let Some(delete) = self.delete_surplus(view, &volumes) {
@@ -173,16 +174,17 @@ impl Scheduler {
         let missing: Vec<&Volume> = volumes.into_iter().filter(|volume| !self.taken.contains(&volume.id)).collect();
         if missing.is_empty() {
             self.complete();
-            return Ledger { done: ledger.number, ..ledger.clone() }.save(state, policy);
+            return RunHistory { done: history.number, ..history.clone() }.save(state, policy);
         }
         let now_ms = clocks.log.get();
         let late_ms = now_ms.saturating_sub(*self.late_since_ms.get_or_insert(now_ms));
         let is_being_taken = |volume: &&Volume| {
-            let (cut, name) = (volume.cut.and_then(|cut| state.cut(cut)), view.full_name(volume, number));
-            cut.is_some_and(|cut| cut.volumes.iter().any(|one| one.name == name))
+            let (barrier, name) =
+                (volume.barrier.and_then(|barrier| state.barrier(barrier)), view.full_name(volume, number));
+            barrier.is_some_and(|barrier| barrier.volumes.iter().any(|one| one.name == name))
         };
         if missing.iter().any(is_being_taken) {
-            self.next_cut_ms = now_ms + RETRY_MS;
+            self.next_barrier_ms = now_ms + RETRY_MS;
             if self.failure.is_none() && late_ms >= GRACE_MS {
                 self.fail(failure(&missing, None));
             }
@@ -190,18 +192,24 @@ impl Scheduler {
         }
         if self.tick.take().is_some() {
             // From here on the run must outlive this leadership.
-            let mut ledger = Ledger { due_ms: number * MINUTE_MS, number, ..ledger.clone() };
-            ledger.levels.entry((number, None)).or_insert_with(|| policy.level(Minute(number)));
-            return ledger.save(state, policy);
+            let mut history = RunHistory { due_ms: number * MINUTE_MS, number, ..history.clone() };
+            history.levels.entry((number, None)).or_insert_with(|| policy.level(Minute(number)));
+            return history.save(state, policy);
         }
         match newer {
             Some(slot) => self.begin(view, slot),
-            None => self.take(view, number, &missing, late_ms),
+            None => self.take_snapshots(view, number, &missing, late_ms),
         }
     }
 
     /// Begins the cut of the volumes that can be taken now, and notes why the others cannot.
-    fn take(&mut self, view: &View<'_>, number: u64, missing: &[&Volume], late_ms: u64) -> Option<Body> {
+    fn take_snapshots(
+        &mut self,
+        view: &StepContext<'_>,
+        number: u64,
+        missing: &[&Volume],
+        late_ms: u64,
+    ) -> Option<Body> {
         let (name, now_ms) = (view.name(number), view.clocks.log.get());
         let (mut ready, mut blocked, mut pools) = (Vec::new(), Vec::new(), BTreeMap::new());
         for volume in missing {
@@ -211,19 +219,19 @@ impl Scheduler {
                 None => ready.push(*volume),
             }
         }
-        let waits_for_group = late_ms < GROUP_WAIT_MS && missing.iter().any(|volume| volume.cut.is_some());
-        if !ready.is_empty() && now_ms >= self.next_cut_ms && !waits_for_group {
+        let waits_for_group = late_ms < GROUP_WAIT_MS && missing.iter().any(|volume| volume.barrier.is_some());
+        if !ready.is_empty() && now_ms >= self.next_barrier_ms && !waits_for_group {
             if let Some(record) = view.record_own_levels(number, &ready) {
                 return Some(record);
             }
-            self.next_cut_ms = now_ms + RECHECK_MS;
+            self.next_barrier_ms = now_ms + RECHECK_MS;
             let target = |volume: &&Volume| proto::CutTarget { volume: volume.name.clone(), name: name.clone() };
             let (purpose, targets) = (proto::CutPurpose::Snapshots.into(), ready.iter().map(target).collect());
             return Some(Body::BeginCut(proto::BeginCut { purpose, targets, options: None }));
         }
-        blocked.sort_by_key(|(_, obstacle)| !obstacle.is_lasting);
+        blocked.sort_by_key(|(_, obstacle)| !obstacle.is_persistent);
         let worst = blocked.first().map(|(volume, obstacle)| (*volume, obstacle));
-        if late_ms >= GRACE_MS || worst.is_some_and(|(_, obstacle)| obstacle.is_lasting) {
+        if late_ms >= GRACE_MS || worst.is_some_and(|(_, obstacle)| obstacle.is_persistent) {
             self.fail(failure(missing, worst));
             self.next_step_ms = now_ms + RECHECK_MS;
         }
@@ -231,14 +239,16 @@ impl Scheduler {
     }
 
     /// Old snapshots go only once the new one exists, unless they leave no room for it.
-    fn delete_surplus(&self, view: &View<'_>, volumes: &[&Volume]) -> Option<Body> {
-        let View { state, policy, ref ledger, clocks, .. } = *view;
+    fn delete_surplus(&self, view: &StepContext<'_>, volumes: &[&Volume]) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *view;
         let is_full = |volume: &Volume| state.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
         let snapshots: Vec<String> = volumes
             .iter()
             .filter(|volume| self.taken.contains(&volume.id) || is_full(volume))
-            .flat_map(|volume| retention::surplus(&retention::kept(state, policy, ledger, volume), &policy.keep, None))
-            .filter(|snapshot| state.is_free_to_go(clocks.log, clocks.wall_ms, snapshot))
+            .flat_map(|volume| {
+                retention::surplus(&retention::retained(state, policy, history, volume), &policy.keep, None)
+            })
+            .filter(|snapshot| state.is_prunable(clocks.log, clocks.wall_ms, snapshot))
             .map(|snapshot| snapshot.name.clone())
             .take(MAX_DELETED)
             .collect();
@@ -255,10 +265,10 @@ impl Scheduler {
     }
 }
 
-impl View<'_> {
+impl StepContext<'_> {
     /// The highest level whose period has begun between the volume's newest snapshot and `slot`.
     fn missed_level(&self, volume: &Volume, slot: Slot) -> usize {
-        retention::kept(self.state, self.policy, &self.ledger, volume).first().map_or(0, |newest| {
+        retention::retained(self.state, self.policy, &self.history, volume).first().map_or(0, |newest| {
             let taken = self.timetable.latest(newest.number.saturating_add(1).saturating_mul(MINUTE_MS) - 1);
             timetable::level(&self.policy.keep, taken.index, slot.index)
         })
@@ -266,10 +276,10 @@ impl View<'_> {
 
     /// The command that gives those of `volumes` their level that have missed a higher one than the run has.
     fn record_own_levels(&self, number: u64, volumes: &[&Volume]) -> Option<Body> {
-        let (mut ledger, slot) = (self.ledger.clone(), self.timetable.latest(self.ledger.due_ms));
+        let (mut ledger, slot) = (self.history.clone(), self.timetable.latest(self.history.due_ms));
         let used = ledger.levels.keys().filter(|(_, volume)| volume.is_some()).count();
         let missed = volumes.iter().map(|volume| (volume.id, self.missed_level(volume, slot)));
-        let higher = missed.filter(|(id, level)| self.ledger.level(number, *id).is_some_and(|run| *level > run));
+        let higher = missed.filter(|(id, level)| self.history.level(number, *id).is_some_and(|run| *level > run));
         ledger.levels.extend(higher.take(MAX_OWN_LEVELS.saturating_sub(used)).map(|(id, it)| ((number, Some(id)), it)));
         ledger.fits().then(|| ledger.save(self.state, self.policy)).flatten()
     }
@@ -285,8 +295,10 @@ impl View<'_> {
 
 /// Until the next snapshots of a schedule are due.
 pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
-    let ledger = Ledger::of(state, policy);
-    let Ok(timetable) = Timetable::of(policy, ledger.origin_ms.unwrap_or_else(|| origin_now(clocks))) else { return 0 };
+    let ledger = RunHistory::load(state, policy);
+    let Ok(timetable) = Timetable::new(policy, ledger.origin_ms.unwrap_or_else(|| origin_now(clocks))) else {
+        return 0;
+    };
     let now_ms = timetable.now(clocks);
     let is_due = ledger.origin_ms.is_some() && timetable.latest(now_ms).at_ms > handled_ms(policy, &ledger);
     if is_due { 0 } else { timetable.next(now_ms) - now_ms }
@@ -297,7 +309,7 @@ pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
 /// # Errors
 /// If the levels do not fit into the ledger. The change would then delete snapshots that no preview has named.
 pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks) -> Result<Option<Body>, String> {
-    let mut ledger = Ledger::of(state, old);
+    let mut ledger = RunHistory::load(state, old);
     if (old.every_minutes, &old.keep) != (new.every_minutes, &new.keep) {
         retention::pin_levels(state, old, &mut ledger);
     }
@@ -320,18 +332,18 @@ fn origin_now(clocks: Clocks) -> u64 {
 }
 
 /// Ticks up to this schedule time have run, or are older than the schedule.
-fn handled_ms(policy: &Policy, ledger: &Ledger) -> u64 {
+fn handled_ms(policy: &Policy, ledger: &RunHistory) -> u64 {
     ledger.due_ms.max(if policy.calendar.is_some() { ledger.since_ms } else { policy.last.0 * MINUTE_MS })
 }
 
 /// A cut in such a pool would fail, and with it the snapshots of the volumes in other pools.
-fn pool_obstacle(state: &State, pool: PoolId) -> Option<Obstacle> {
+fn pool_obstacle(state: &State, pool: PoolId) -> Option<SnapshotObstacle> {
     let pool = state.pool(pool).filter(|pool| state.usage_of(pool).unavailable > 0)?;
     let why = format!("pool {} has unavailable placement groups; start its servers", pool.name);
-    Some(Obstacle { why, is_lasting: false })
+    Some(SnapshotObstacle { why, is_persistent: false })
 }
 
-fn failure(missing: &[&Volume], worst: Option<(&Volume, &Obstacle)>) -> Failure {
+fn failure(missing: &[&Volume], worst: Option<(&Volume, &SnapshotObstacle)>) -> Failure {
     let volumes: Vec<String> = missing.iter().map(|volume| volume.name.clone()).collect();
     let (volume, cause) = match worst {
         Some((volume, obstacle)) => (volume.name.as_str(), obstacle.why.as_str()),

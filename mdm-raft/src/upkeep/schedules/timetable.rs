@@ -50,7 +50,7 @@ impl Timetable {
     ///
     /// # Errors
     /// If this host does not know the time zone.
-    pub(super) fn of(policy: &Policy, origin_ms: u64) -> Result<Self, String> {
+    pub(super) fn new(policy: &Policy, origin_ms: u64) -> Result<Self, String> {
         let with_zone = |calendar: &Calendar| time_zone(&calendar.time_zone).map(|zone| (calendar.clone(), zone));
         let local = policy.calendar.as_ref().map(with_zone).transpose()?;
         Ok(Self { every_minutes: policy.every_minutes, origin_ms, local })
@@ -154,7 +154,7 @@ mod tests {
         let calendar = Some(Calendar::parse(at, on, zone).unwrap());
         let policy =
             Policy { id: PolicyId(1), name: "s".into(), every_minutes, keep: vec![1], last: Minute(0), calendar };
-        Timetable::of(&policy, 0).unwrap()
+        Timetable::new(&policy, 0).unwrap()
     }
 
     /// The next ticks after a time in UTC. Each is also the latest one until the next is due.

@@ -110,21 +110,21 @@ const OPTIONS: &[(Kind, &str, &[&str])] = &[
 
 /// Rejects creation options that pflex cannot honour.
 pub(super) fn check_new(kind: Kind, params: &Params) -> Result<()> {
-    OPTIONS.iter().filter(|row| row.0 == kind).try_for_each(|(_, key, values)| params.word(key, values).map(drop))
+    OPTIONS.iter().filter(|row| row.0 == kind).try_for_each(|(_, key, values)| params.one_of(key, values).map(drop))
 }
 
 /// Succeeds if the action would leave the object as it is.
 pub(super) fn check(kind: Kind, action: &str, object: &Value, params: &Params) -> Result<()> {
     let action = if action.starts_with("set") && action.ends_with("IoPriorityPolicy") { IO_PRIORITY } else { action };
     if let Some((.., field, value)) = SWITCHES.iter().find(|row| (row.0, row.1) == (kind, action)) {
-        return holds(field, &object[field], value);
+        return require_current_value(field, &object[field], value);
     }
     let setters: Vec<_> = SETTERS.iter().filter(|row| (row.0, row.1) == (kind, action)).collect();
     let Some((_, _, first, _)) = setters.first() else { return check_special(kind, action, object, params) };
     let mut outcome = Err(missing(first));
     for (.., key, field) in setters {
         if let Some(asked) = params.get::<String>(key)? {
-            holds(field, &object[field], &asked)?;
+            require_current_value(field, &object[field], &asked)?;
             outcome = Ok(());
         }
     }
@@ -133,12 +133,12 @@ pub(super) fn check(kind: Kind, action: &str, object: &Value, params: &Params) -
 
 /// Checks the setters whose parameters do not map to a single field.
 fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> Result<()> {
-    let text = |key| params.need::<String>(key);
-    let is_listed = |ip, role| list(&object["ipList"]).contains(&json!({ "ip": ip, "role": role }));
+    let text = |key| params.require::<String>(key);
+    let is_listed = |ip, role| as_array(&object["ipList"]).contains(&json!({ "ip": ip, "role": role }));
     let cluster = &object["mdmCluster"];
     let (setting, is_unchanged) = match (kind, action) {
         (Volume | StoragePool, "modifyCompressionMethod") => {
-            ("compressionMethod", params.word("compressionMethod", UNCOMPRESSED)?.is_some())
+            ("compressionMethod", params.one_of("compressionMethod", UNCOMPRESSED)?.is_some())
         }
         (FaultSet, "setSdsPerformanceParameters") => ("perfProfile", text("perfProfile")? == "HighPerformance"),
         (Sds, "addSdsIp") => ("ipList", is_listed(text("ip")?, text("role")?)),
@@ -147,12 +147,12 @@ fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> R
         (Device, "updateDeviceOriginalPathname") => return Ok(()),
         (Device, "setDeviceCapacityLimit") => {
             let gib = object["capacityLimitInKb"].as_u64().map(|kib| kib >> 20);
-            ("capacityLimitInKb", gib == Some(params.need("capacityLimitInGB")?))
+            ("capacityLimitInKb", gib == Some(params.require("capacityLimitInGB")?))
         }
         (System, "switchClusterMode") => ("clusterMode", cluster["clusterMode"] == text("mode")?),
         (System, "renameMdm") => {
             let (id, name) = (text("id")?, text("newName")?);
-            let mut members = list(&cluster["slaves"]).iter().chain([&cluster["master"]]);
+            let mut members = as_array(&cluster["slaves"]).iter().chain([&cluster["master"]]);
             ("the name of an MDM", members.any(|mdm| mdm["id"] == id && mdm["name"] == name))
         }
         (System, "modifyVirtualIpInterfaces") => {
@@ -164,13 +164,13 @@ fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> R
 }
 
 /// Fails unless the field already has the requested value. A null limit counts as 0 (unlimited).
-fn holds(field: &str, value: &Value, asked: &str) -> Result<()> {
+fn require_current_value(field: &str, value: &Value, asked: &str) -> Result<()> {
     if String::read(value).as_deref().unwrap_or("0").eq_ignore_ascii_case(asked) {
         return Ok(());
     }
     Err(Error::unsupported(format_args!("changing {field} through this API; it is {value}")))
 }
 
-fn list(value: &Value) -> &[Value] {
+fn as_array(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -12,28 +12,30 @@ use crate::{
     cluster::{Caller, change},
     gateway::{
         Error, Result,
-        call::Call,
+        call::RequestContext,
         error::Code,
         id::{Id, Kind},
         params::{Params, missing},
     },
 };
 
-impl Call {
+impl RequestContext {
     pub(super) async fn map(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
         let exclusive = !params.get("allowMultipleMappings")?.unwrap_or(false);
         let read_only = params.read_only("accessMode")?.unwrap_or(volume["accessModeLimit"] == "ReadOnly");
-        let sdc = self.named_sdc(params).await?;
+        let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
         let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
-        change!(self.caller, PropertiesClient.map_volume_if(request)).map(drop).map_err(|error| self.coded(error))
+        change!(self.caller, PropertiesClient.map_volume_if(request))
+            .map(drop)
+            .map_err(|error| self.with_mapping_code(error))
     }
 
     pub(super) async fn set_access_mode(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
         let read_only = params.read_only("accessMode")?.ok_or_else(|| missing("accessMode"))?;
-        let sdc = self.named_sdc(params).await?;
+        let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
-        let old = self.volume(id).await?.mappings.into_iter().find(|mapping| sdc.is(mapping.sdc_id));
+        let old = self.volume(id).await?.mappings.into_iter().find(|mapping| sdc.has_number(mapping.sdc_id));
         let old = old.ok_or_else(|| self.not_mapped())?;
         if old.access == request.access {
             return Ok(());
@@ -41,8 +43,8 @@ impl Call {
         let pending = self.app.gateway.revocations.begin(id, old)?;
         let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
         let outcome = change!(self.caller, PropertiesClient.map_volume_if(request));
-        pending.follow(Caller::console(self.app.mdm.clone()), outcome.as_ref());
-        outcome.map_err(|error| self.coded(error))?;
+        pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
+        outcome.map_err(|error| self.with_mapping_code(error))?;
         self.app.gateway.revocations.wait(id).await
     }
 
@@ -50,21 +52,23 @@ impl Call {
         let request = pb::LimitMappingRequest {
             request: None,
             volume: id.reference(),
-            sdc: self.named_sdc(params).await?.reference(),
+            sdc: self.requested_sdc(params).await?.reference(),
             iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
             bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
         };
-        change!(self.caller, AdminClient.limit_mapping(request)).map(drop).map_err(|error| self.coded(error))
+        change!(self.caller, AdminClient.limit_mapping(request))
+            .map(drop)
+            .map_err(|error| self.with_mapping_code(error))
     }
 
     /// Unmaps a volume. Succeeds only once no server accepts IO for the mapping.
     pub(super) async fn unmap(&self, id: Id, params: &Params) -> Result<()> {
         // An explicit client takes precedence over an empty `allSdcs`.
         let is_named = params.get::<String>("sdcId")?.or(params.get("guid")?).is_some();
-        let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.named_sdc(params).await?) };
-        let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.is(mapping.sdc_id));
+        let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.requested_sdc(params).await?) };
+        let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.has_number(mapping.sdc_id));
         let revocations = &self.app.gateway.revocations;
-        let is_repeated = revocations.of(id).iter().any(is_meant);
+        let is_repeated = revocations.pending_mappings(id).iter().any(is_meant);
         if is_repeated {
             revocations.wait(id).await?;
         }
@@ -79,8 +83,8 @@ impl Call {
             let sdc = Kind::Sdc.id(mapping.sdc_id).reference();
             let request = pb::UnmapVolumeRequest { request: None, volume: id.reference(), sdc };
             let outcome = change!(self.caller, AdminClient.unmap_volume(request));
-            pending.follow(Caller::console(self.app.mdm.clone()), outcome.as_ref());
-            outcome.map_err(|error| self.coded(error))?;
+            pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
+            outcome.map_err(|error| self.with_mapping_code(error))?;
         }
         revocations.wait(id).await
     }
@@ -101,7 +105,7 @@ impl Call {
         Ok(pb::MapVolumeIfRequest { volume: id.reference(), sdc: sdc.reference(), access, ..Default::default() })
     }
 
-    async fn named_sdc(&self, params: &Params) -> Result<Id> {
+    async fn requested_sdc(&self, params: &Params) -> Result<Id> {
         match (params.optional_id("sdcId", Kind::Sdc)?, params.get::<String>("guid")?) {
             (Some(id), _) => self.object(id).await.map(|_| id),
             (None, Some(guid)) => self.sdc_by("sdcGuid", &guid).await,
@@ -109,16 +113,16 @@ impl Call {
         }
     }
 
-    fn coded(&self, error: MdmError) -> Error {
-        let (already_mapped, not_mapped) = self.codes();
+    fn with_mapping_code(&self, error: MdmError) -> Error {
+        let (already_mapped, not_mapped) = self.mapping_error_codes();
         Error::from(error).code_for(Reason::AlreadyExists, already_mapped).code_for(Reason::NotFound, not_mapped)
     }
 
     fn not_mapped(&self) -> Error {
-        Error::refused("The volume is not mapped to this SDC").with_code(self.codes().1)
+        Error::refused("The volume is not mapped to this SDC").with_code(self.mapping_error_codes().1)
     }
 
-    fn codes(&self) -> (Code, Code) {
+    fn mapping_error_codes(&self) -> (Code, Code) {
         if self.app.gateway.version.starts_with('3') {
             (Code::AlreadyMapped, Code::NotMapped)
         } else {

@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 
 use super::{
     Error, Result,
-    call::Call,
+    call::RequestContext,
     id::{Id, Kind},
     name,
     params::{Params, missing},
     route::Change,
 };
 
-impl Call {
+impl RequestContext {
     pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
         // The MDM checks the role too, but a no-op change never reaches the MDM.
         if self.role < UserRole::Operator {
@@ -30,7 +30,7 @@ impl Call {
             Change::Create(kind) => Ok(json!({ "id": Box::pin(self.create(kind, params)).await? })),
             Change::Action(id, action) => {
                 let id = id.unwrap_or(self.system_id().await?);
-                Box::pin(self.act(id, &action, params)).await
+                Box::pin(self.run_action(id, &action, params)).await
             }
         }
     }
@@ -55,14 +55,14 @@ impl Call {
                 Err(Error::unsupported(format_args!("creating a {kind}")))
             }
         };
-        let id = created.map_err(|error| error.naming(kind))?;
+        let id = created.map_err(|error| error.map_name_conflict(kind))?;
         if given.is_none() && kind != Kind::SnapshotPolicy {
             self.name_after_id(id).await?;
         }
         Ok(id)
     }
 
-    async fn act(&self, id: Id, action: &str, params: &Params) -> Result<Value> {
+    async fn run_action(&self, id: Id, action: &str, params: &Params) -> Result<Value> {
         use Kind::{Device, FaultSet, ProtectionDomain, Sdc, Sds, SnapshotPolicy, StoragePool, System, Volume};
         let object = self.object(id).await?;
         let new_name = |key| params.name(key)?.ok_or_else(|| missing(key));
@@ -101,11 +101,11 @@ impl Call {
 
     /// Names an object after its id: PowerFlex allows unnamed objects, but pflex does not.
     async fn name_after_id(&self, id: Id) -> Result<()> {
-        self.rename(id, format!("{}-{id}", id.kind.entity().word())).await
+        self.rename(id, format!("{}-{id}", id.kind.entity().label())).await
     }
 
     /// Removes an object that was just created if the rest of its settings failed, so that the call can be repeated.
-    async fn keep_if(&self, id: Id, completed: Result<()>) -> Result<Id> {
+    async fn roll_back_on_error(&self, id: Id, completed: Result<()>) -> Result<Id> {
         if completed.is_err()
             && let Err(error) = self.remove(id).await
         {

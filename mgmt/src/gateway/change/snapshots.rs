@@ -13,7 +13,7 @@ use crate::{
     cluster::change,
     gateway::{
         Error, Result,
-        call::{Call, label},
+        call::{RequestContext, label},
         error::Code,
         id::{Id, Kind},
         name,
@@ -24,12 +24,12 @@ use crate::{
 
 const MINUTE_MS: u64 = 60_000;
 
-impl Call {
+impl RequestContext {
     pub(super) async fn snapshot_volumes(&self, params: &Params) -> Result<Value> {
         let protect_for_ms = u64::from(params.get::<u32>("retentionPeriodInMin")?.unwrap_or(0)) * MINUTE_MS;
         let read_only = params.read_only("accessModeLimit")?.unwrap_or(protect_for_ms != 0);
         let (mut targets, mut unnamed) = (Vec::new(), Vec::new());
-        for definition in params.need::<Vec<Params>>("snapshotDefs")? {
+        for definition in params.require::<Vec<Params>>("snapshotDefs")? {
             let (volume, name) = (definition.id("volumeId", Kind::Volume)?, definition.name("snapshotName")?);
             unnamed.push(name.is_none());
             targets.push((volume, name.unwrap_or_else(name::provisional)));
@@ -38,7 +38,9 @@ impl Call {
             [(source, name)] if protect_for_ms == 0 && self.volume(*source).await?.frozen => {
                 (vec![self.clone_as_snapshot(*source, name.clone(), read_only).await?], None)
             }
-            _ => self.take(targets, read_only, protect_for_ms).await.map(|(ids, group)| (ids, Some(group)))?,
+            _ => {
+                self.take_snapshots(targets, read_only, protect_for_ms).await.map(|(ids, group)| (ids, Some(group)))?
+            }
         };
         for (id, is_unnamed) in ids.iter().zip(unnamed) {
             if is_unnamed {
@@ -59,14 +61,14 @@ impl Call {
         if self.volume(source).await?.frozen {
             return self.restore(id, source).await;
         }
-        let (taken, _) = self.take(vec![(source, name::provisional())], true, 0).await?;
+        let (taken, _) = self.take_snapshots(vec![(source, name::provisional())], true, 0).await?;
         let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM returned no snapshot"))?;
         let restored = self.restore(id, temporary).await;
         restored.and(self.remove(temporary).await)
     }
 
     pub(super) async fn protect(&self, id: Id, params: &Params) -> Result<()> {
-        let for_ms = u64::from(params.need::<u32>("retentionPeriodInMin")?) * MINUTE_MS;
+        let for_ms = u64::from(params.require::<u32>("retentionPeriodInMin")?) * MINUTE_MS;
         if self.volume(id).await?.protected_until_ms > show::now_ms() + for_ms + MINUTE_MS {
             return Err(Error::refused("The retention period of a secure snapshot cannot be shortened"));
         }
@@ -84,7 +86,12 @@ impl Call {
     }
 
     /// Takes mutually consistent snapshots. Returns their ids in target order, and the snapshot group's id.
-    async fn take(&self, targets: Vec<(Id, String)>, read_only: bool, protect_for_ms: u64) -> Result<(Vec<Id>, Id)> {
+    async fn take_snapshots(
+        &self,
+        targets: Vec<(Id, String)>,
+        read_only: bool,
+        protect_for_ms: u64,
+    ) -> Result<(Vec<Id>, Id)> {
         let request = pb::CreateSnapshotsRequest {
             request: None,
             targets: targets
@@ -95,18 +102,19 @@ impl Call {
             protect_for_ms,
             plain_names: true,
         };
-        let reply = change!(self.caller, SnapshotsClient.create(request)).map_err(coded)?;
+        let reply = change!(self.caller, SnapshotsClient.create(request)).map_err(with_snapshot_code)?;
         Ok((reply.snapshots.iter().map(|it| Kind::Volume.id(it.id)).collect(), Kind::SnapshotGroup.id(reply.group_id)))
     }
 
     async fn clone_as_snapshot(&self, source: Id, name: String, read_only: bool) -> Result<Id> {
         let request = pb::CloneVolumeRequest { request: None, source: source.reference(), name };
-        let id = Kind::Volume.id(change!(self.caller, SnapshotsClient.clone_volume(request)).map_err(coded)?.id);
+        let id = Kind::Volume
+            .id(change!(self.caller, SnapshotsClient.clone_volume(request)).map_err(with_snapshot_code)?.id);
         let rest = async {
-            self.set_labels(id, &[(label::ANCESTOR, Some(&source.number.to_string()))]).await?;
+            self.set_labels(id, &[(label::ANCESTOR_LABEL, Some(&source.number.to_string()))]).await?;
             if read_only { self.limit_access(id, true).await } else { Ok(()) }
         };
-        self.keep_if(id, rest.await).await
+        self.roll_back_on_error(id, rest.await).await
     }
 
     /// Restores a volume, then removes the safety snapshot, which the client does not know of and would leak.
@@ -114,12 +122,12 @@ impl Call {
         let (volume, snapshot) = (id.reference(), snapshot.reference());
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
         match change!(self.caller, SnapshotsClient.restore(request))?.safety_snapshot {
-            Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::unless_volume_is_gone),
+            Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::ignore_missing_volume),
             None => Ok(()),
         }
     }
 }
 
-fn coded(error: MdmError) -> Error {
-    Error::from(error).naming(Kind::Volume).code_for(Reason::LimitReached, Code::TooManySnapshots)
+fn with_snapshot_code(error: MdmError) -> Error {
+    Error::from(error).map_name_conflict(Kind::Volume).code_for(Reason::LimitReached, Code::TooManySnapshots)
 }

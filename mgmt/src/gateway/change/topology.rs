@@ -13,7 +13,7 @@ use crate::{
     cluster::{ask, change},
     gateway::{
         Error, Result,
-        call::{Call, label},
+        call::{RequestContext, label},
         id::{Id, Kind},
         name,
         params::{Params, missing},
@@ -22,14 +22,14 @@ use crate::{
 
 const MEDIA_TYPES: &[&str] = &["HDD", "SSD", "Transitional"];
 
-impl Call {
+impl RequestContext {
     pub(super) async fn create_domain(&self, name: String) -> Result<Id> {
         let request = pb::CreateDomainRequest { name, ..Default::default() };
         Ok(Kind::ProtectionDomain.id(change!(self.caller, AdminClient.create_domain(request))?.id))
     }
 
     pub(super) async fn create_pool(&self, name: String, params: &Params) -> Result<Id> {
-        let (media, spare_percent) = (params.word("mediaType", MEDIA_TYPES)?, params.get("sparePercentage")?);
+        let (media, spare_percent) = (params.one_of("mediaType", MEDIA_TYPES)?, params.get("sparePercentage")?);
         let paused = params.get::<bool>("rebuildEnabled")?.map(|enabled| !enabled);
         if let Some(asked) = params.get::<bool>("rebalanceEnabled")?
             && self.settings().await?.get("rebalance.auto") != Some(&asked.into())
@@ -46,9 +46,9 @@ impl Call {
                     pb::SetRebuildPolicyRequest { pool: id.reference(), spare_percent, paused, ..Default::default() };
                 change!(self.caller, WorkClient.set_rebuild_policy(request))?;
             }
-            self.set_labels(id, &[(label::MEDIA_TYPE, media)]).await
+            self.set_labels(id, &[(label::MEDIA_TYPE_LABEL, media)]).await
         };
-        self.keep_if(id, rest.await).await
+        self.roll_back_on_error(id, rest.await).await
     }
 
     pub(super) async fn create_fault_set(&self, name: String, params: &Params) -> Result<Id> {
@@ -73,22 +73,24 @@ impl Call {
             request.fault_set = set.reference();
         }
         let id = Kind::Sds.id(change!(self.caller, AdminClient.create_sds(request))?.id);
-        let labelled = self.set_labels(id, &[(label::IPS, ips.as_deref()), (label::PORT, port.as_deref())]).await;
-        self.keep_if(id, labelled).await
+        let labelled =
+            self.set_labels(id, &[(label::IPS_LABEL, ips.as_deref()), (label::PORT_LABEL, port.as_deref())]).await;
+        self.roll_back_on_error(id, labelled).await
     }
 
     /// Assigns a device that its server has already registered to a pool.
     pub(super) async fn add_device(&self, params: &Params) -> Result<Id> {
         let (sds, pool) = (params.id("sdsId", Kind::Sds)?, params.id("storagePoolId", Kind::StoragePool)?);
-        let (path, name) = (params.need::<String>("deviceCurrentPathname")?, params.get::<String>("name")?);
-        let media = params.word("mediaType", MEDIA_TYPES)?;
+        let (path, name) = (params.require::<String>("deviceCurrentPathname")?, params.get::<String>("name")?);
+        let media = params.one_of("mediaType", MEDIA_TYPES)?;
         let devices: Vec<pb::Device> = self.servers().await?.into_iter().flat_map(|row| row.devices).collect();
-        let device = devices.iter().find(|device| sds.is(device.sds_id) && device.path == path).ok_or_else(|| {
-            let path = quoted(&path);
-            Error::refused(format!(
-                "Sds {sds} has not registered a device {path}; add it to that server's configuration"
-            ))
-        })?;
+        let device =
+            devices.iter().find(|device| sds.has_number(device.sds_id) && device.path == path).ok_or_else(|| {
+                let path = quoted(&path);
+                Error::refused(format!(
+                    "Sds {sds} has not registered a device {path}; add it to that server's configuration"
+                ))
+            })?;
         let id = Kind::Device.id(device.id);
         if let Some(name) = &name {
             self.check_device_name(id, &json!(sds), name).await?;
@@ -100,18 +102,18 @@ impl Call {
             if_not_exists: true,
         };
         change!(self.caller, TopologyClient.assign_device(request))?;
-        self.set_labels(id, &[(label::NAME, name.as_deref()), (label::MEDIA_TYPE, media)]).await?;
+        self.set_labels(id, &[(label::NAME_LABEL, name.as_deref()), (label::MEDIA_TYPE_LABEL, media)]).await?;
         Ok(id)
     }
 
     pub(super) async fn rename_device(&self, id: Id, device: &Value, params: &Params) -> Result<()> {
-        let name: String = params.need("newName")?;
+        let name: String = params.require("newName")?;
         self.check_device_name(id, &device["sdsId"], &name).await?;
-        self.set_labels(id, &[(label::NAME, Some(&name))]).await
+        self.set_labels(id, &[(label::NAME_LABEL, Some(&name))]).await
     }
 
     async fn check_device_name(&self, id: Id, sds: &Value, name: &str) -> Result<()> {
-        name::stored(name)?;
+        name::to_cluster_name(name)?;
         let devices = self.objects(Kind::Device).await?;
         if devices.iter().any(|other| other["sdsId"] == *sds && other["name"] == name && other["id"] != json!(id)) {
             return Err(Error::refused("Device name already in use on this Sds. Please use a different name."));
@@ -120,16 +122,16 @@ impl Call {
     }
 
     pub(super) async fn set_media_type(&self, id: Id, params: &Params) -> Result<()> {
-        let media = params.word("mediaType", MEDIA_TYPES)?.ok_or_else(|| missing("mediaType"))?;
-        self.set_labels(id, &[(label::MEDIA_TYPE, Some(media))]).await
+        let media = params.one_of("mediaType", MEDIA_TYPES)?.ok_or_else(|| missing("mediaType"))?;
+        self.set_labels(id, &[(label::MEDIA_TYPE_LABEL, Some(media))]).await
     }
 
     pub(super) async fn set_rebuild_policy(&self, pool: Id, action: &str, params: &Params) -> Result<()> {
         let mut request = pb::SetRebuildPolicyRequest { pool: pool.reference(), ..Default::default() };
         match action {
-            "setRebuildEnabled" => request.paused = Some(!params.need::<bool>("rebuildEnabled")?),
-            "setSparePercentage" => request.spare_percent = Some(params.need("sparePercentage")?),
-            _parallelism => request.concurrency = Some(params.need("limit")?),
+            "setRebuildEnabled" => request.paused = Some(!params.require::<bool>("rebuildEnabled")?),
+            "setSparePercentage" => request.spare_percent = Some(params.require("sparePercentage")?),
+            _parallelism => request.concurrency = Some(params.require("limit")?),
         }
         change!(self.caller, WorkClient.set_rebuild_policy(request))?;
         Ok(())
@@ -157,7 +159,7 @@ impl Call {
     }
 
     pub(super) async fn rename(&self, id: Id, new_name: String) -> Result<()> {
-        let (name, taken) = (id.reference(), |error| Error::from(error).naming(id.kind));
+        let (name, taken) = (id.reference(), |error| Error::from(error).map_name_conflict(id.kind));
         let kind = match id.kind {
             Kind::ProtectionDomain => RenameKind::Domain,
             Kind::StoragePool => RenameKind::Pool,
@@ -209,8 +211,8 @@ fn domain(params: &Params) -> Result<String> {
 fn sds_ips(entries: Vec<Params>) -> Result<String> {
     let ip = |entry: Params| {
         let entry: Params = entry.get("SdsIp")?.unwrap_or(entry);
-        entry.word("role", &["all"])?;
-        let ip = entry.need::<String>("ip")?.parse::<IpAddr>();
+        entry.one_of("role", &["all"])?;
+        let ip = entry.require::<String>("ip")?.parse::<IpAddr>();
         ip.map(|ip| ip.to_string()).map_err(|_| Error::malformed("ip must be an IP address"))
     };
     Ok(entries.into_iter().map(ip).collect::<Result<Vec<_>>>()?.join(","))

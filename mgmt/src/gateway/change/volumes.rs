@@ -8,7 +8,7 @@ use crate::{
     cluster::change,
     gateway::{
         Error, Result,
-        call::Call,
+        call::RequestContext,
         id::{Id, Kind},
         params::{Params, missing},
     },
@@ -20,11 +20,11 @@ const GIB: u64 = 1 << 30;
 /// PowerFlex rounds sizes up to this, and Cinder and the CSI driver count on it.
 const GRANULARITY: u64 = 8 * GIB;
 
-impl Call {
+impl RequestContext {
     pub(super) async fn create_volume(&self, name: String, params: &Params) -> Result<Id> {
         let size_bytes = match params.get("volumeSizeInKb")? {
-            Some(kib) => rounded(kib, KIB)?,
-            None => rounded(params.need("volumeSizeInGb")?, GIB)?,
+            Some(kib) => round_up_size(kib, KIB)?,
+            None => round_up_size(params.require("volumeSizeInGb")?, GIB)?,
         };
         let pool = params.id("storagePoolId", Kind::StoragePool)?.reference();
         let request = pb::CreateVolumeRequest { name, pool, size_bytes, ..Default::default() };
@@ -32,7 +32,7 @@ impl Call {
     }
 
     pub(super) async fn resize(&self, id: Id, params: &Params) -> Result<()> {
-        let size_bytes = rounded(params.need("sizeInGB")?, GIB)?;
+        let size_bytes = round_up_size(params.require("sizeInGB")?, GIB)?;
         let volume = self.volume(id).await?;
         if volume.frozen && size_bytes > volume.size_bytes {
             // Only a writable snapshot can grow. The access limit keeps it read-only for clients.
@@ -60,7 +60,7 @@ impl Call {
 
     pub(super) async fn remove_volumes(&self, id: Id, params: &Params) -> Result<()> {
         let modes = ["ONLY_ME", "INCLUDING_DESCENDANTS", "DESCENDANTS_ONLY", "WHOLE_VTREE"];
-        let mode = params.word("removeMode", &modes)?.unwrap_or("ONLY_ME");
+        let mode = params.one_of("removeMode", &modes)?.unwrap_or("ONLY_ME");
         if mode == "ONLY_ME" {
             return self.remove(id).await;
         }
@@ -74,20 +74,22 @@ impl Call {
                 family.insert(Kind::Volume.id(volume.id));
             }
         }
-        doomed.retain(|it| family.contains(&Kind::Volume.id(it.id)) && !(id.is(it.id) && mode == "DESCENDANTS_ONLY"));
+        doomed.retain(|it| {
+            family.contains(&Kind::Volume.id(it.id)) && !(id.has_number(it.id) && mode == "DESCENDANTS_ONLY")
+        });
         if let Some(kept) = doomed.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > show::now_ms()) {
             return Err(Error::refused(format!("Volume {} is mapped or secure; nothing was removed", kept.name)));
         }
         // Descendants first and the named volume last, so that a call that fails half-way can be repeated.
-        doomed.sort_by_key(|volume| (id.is(volume.id), std::cmp::Reverse(volume.id)));
+        doomed.sort_by_key(|volume| (id.has_number(volume.id), std::cmp::Reverse(volume.id)));
         for volume in doomed {
-            self.remove(Kind::Volume.id(volume.id)).await.or_else(Error::unless_volume_is_gone)?;
+            self.remove(Kind::Volume.id(volume.id)).await.or_else(Error::ignore_missing_volume)?;
         }
         Ok(())
     }
 }
 
-fn rounded(count: u64, unit: u64) -> Result<u64> {
+fn round_up_size(count: u64, unit: u64) -> Result<u64> {
     let bytes = count.checked_mul(unit).and_then(|bytes| bytes.checked_next_multiple_of(GRANULARITY));
     bytes.ok_or_else(|| Error::refused("The size is over the limit of 1 PiB"))
 }

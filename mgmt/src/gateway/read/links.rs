@@ -9,7 +9,7 @@ use crate::gateway::id::Kind::{
 
 /// Which objects belong to the owner of a relationship.
 #[derive(Clone, Copy)]
-pub(super) enum Tie {
+pub(super) enum Membership {
     All,
     /// Objects that have the owner's id in this field.
     Field(&'static str),
@@ -20,23 +20,23 @@ pub(super) enum Tie {
 }
 
 /// Owner kind, relationship name, member kind, and how members are selected.
-const RELATIONSHIPS: &[(Kind, &str, Kind, Tie)] = &[
-    (System, "ProtectionDomain", ProtectionDomain, Tie::All),
-    (System, "Sdc", Sdc, Tie::All),
-    (System, "SnapshotPolicy", SnapshotPolicy, Tie::All),
-    (ProtectionDomain, "StoragePool", StoragePool, Tie::Field("protectionDomainId")),
-    (ProtectionDomain, "Sds", Sds, Tie::Field("protectionDomainId")),
-    (ProtectionDomain, "FaultSet", FaultSet, Tie::Field("protectionDomainId")),
-    (StoragePool, "Volume", Volume, Tie::Field("storagePoolId")),
-    (StoragePool, "VTree", VTree, Tie::Field("storagePoolId")),
-    (StoragePool, "Device", Device, Tie::Field("storagePoolId")),
-    (StoragePool, "SpSds", Sds, Tie::Device),
-    (FaultSet, "Sds", Sds, Tie::Field("faultSetId")),
-    (Sds, "Device", Device, Tie::Field("sdsId")),
-    (Sdc, "Volume", Volume, Tie::Mapping),
-    (VTree, "Volume", Volume, Tie::Field("vtreeId")),
-    (SnapshotPolicy, "SourceVolume", Volume, Tie::Field("snplIdOfSourceVolume")),
-    (SnapshotPolicy, "AutoSnapshotVolume", Volume, Tie::Field("snplIdOfAutoSnapshot")),
+const RELATIONSHIPS: &[(Kind, &str, Kind, Membership)] = &[
+    (System, "ProtectionDomain", ProtectionDomain, Membership::All),
+    (System, "Sdc", Sdc, Membership::All),
+    (System, "SnapshotPolicy", SnapshotPolicy, Membership::All),
+    (ProtectionDomain, "StoragePool", StoragePool, Membership::Field("protectionDomainId")),
+    (ProtectionDomain, "Sds", Sds, Membership::Field("protectionDomainId")),
+    (ProtectionDomain, "FaultSet", FaultSet, Membership::Field("protectionDomainId")),
+    (StoragePool, "Volume", Volume, Membership::Field("storagePoolId")),
+    (StoragePool, "VTree", VTree, Membership::Field("storagePoolId")),
+    (StoragePool, "Device", Device, Membership::Field("storagePoolId")),
+    (StoragePool, "SpSds", Sds, Membership::Device),
+    (FaultSet, "Sds", Sds, Membership::Field("faultSetId")),
+    (Sds, "Device", Device, Membership::Field("sdsId")),
+    (Sdc, "Volume", Volume, Membership::Mapping),
+    (VTree, "Volume", Volume, Membership::Field("vtreeId")),
+    (SnapshotPolicy, "SourceVolume", Volume, Membership::Field("snplIdOfSourceVolume")),
+    (SnapshotPolicy, "AutoSnapshotVolume", Volume, Membership::Field("snplIdOfAutoSnapshot")),
 ];
 
 const PARENTS: &[(&str, Kind)] = &[
@@ -49,12 +49,12 @@ const PARENTS: &[(&str, Kind)] = &[
     ("ancestorVolumeId", Volume),
 ];
 
-pub(super) fn relationship(owner: Kind, name: &str) -> Option<(Kind, Tie)> {
+pub(super) fn relationship(owner: Kind, name: &str) -> Option<(Kind, Membership)> {
     RELATIONSHIPS.iter().find(|row| (row.0, row.1) == (owner, name)).map(|&(.., kind, tie)| (kind, tie))
 }
 
 /// Adds `links` to an object.
-pub(super) fn linked(kind: Kind, mut object: Value) -> Value {
+pub(super) fn with_links(kind: Kind, mut object: Value) -> Value {
     let own = format!("/api/instances/{kind}::{}", text(&object["id"]));
     let mut links = vec![("self".to_owned(), own.clone())];
     for name in RELATIONSHIPS.iter().filter(|row| row.0 == kind).map(|row| row.1).chain(["Statistics"]) {

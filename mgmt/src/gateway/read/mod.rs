@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 
 use super::{
     Error, Result,
-    call::Call,
+    call::RequestContext,
     id::{Id, Kind},
     name,
     params::Params,
     route::Query,
 };
 
-impl Call {
+impl RequestContext {
     pub(super) async fn read(&self, query: Query, params: &Params) -> Result<Value> {
         Ok(match query {
             Query::List(kind) => self.objects(kind).await?.into(),
@@ -34,7 +34,7 @@ impl Call {
             Query::SdcByIp(ip) => json!(self.sdc_by("sdcIp", &ip).await?),
             Query::IdByKey(kind) => match params.get::<String>("ip")?.filter(|_| kind == Kind::Sdc) {
                 Some(ip) => json!(self.sdc_by("sdcIp", &ip).await?),
-                None => json!(self.id_by_name(kind, &params.need::<String>("name")?).await?),
+                None => json!(self.id_by_name(kind, &params.require::<String>("name")?).await?),
             },
             Query::Selected(kind) => self.selected(kind, params).await?.into(),
             Query::SelectedStatistics(kind) => self.selected_statistics(kind, params).await?,
@@ -59,13 +59,13 @@ impl Call {
             Kind::SnapshotPolicy => self.policy_objects().await?,
             Kind::SnapshotGroup | Kind::Mdm => Vec::new(),
         };
-        Ok(objects.into_iter().map(|object| links::linked(kind, object)).collect())
+        Ok(objects.into_iter().map(|object| links::with_links(kind, object)).collect())
     }
 
     pub(super) async fn object(&self, id: Id) -> Result<Value> {
         // Volumes are fetched by id; the other kinds are few enough to list.
         let found = if id.kind == Kind::Volume {
-            self.volume_objects(Some(id)).await?.pop().map(|volume| links::linked(id.kind, volume))
+            self.volume_objects(Some(id)).await?.pop().map(|volume| links::with_links(id.kind, volume))
         } else {
             self.objects(id.kind).await?.into_iter().find(|object| object["id"] == json!(id))
         };
@@ -74,23 +74,23 @@ impl Call {
 
     /// The one SDC that has this `sdcIp` or `sdcGuid`.
     pub(super) async fn sdc_by(&self, field: &str, value: &str) -> Result<Id> {
-        self.only(Kind::Sdc, &|sdc| text(&sdc[field]).eq_ignore_ascii_case(value)).await
+        self.find_unique(Kind::Sdc, &|sdc| text(&sdc[field]).eq_ignore_ascii_case(value)).await
     }
 
     async fn id_by_name(&self, kind: Kind, name: &str) -> Result<Id> {
         if kind == Kind::Volume {
-            let stored = name::stored(name).map_err(|_| Error::not_found(kind))?;
+            let stored = name::to_cluster_name(name).map_err(|_| Error::not_found(kind))?;
             return Ok(kind.id(self.volume_named(stored).await?.id));
         }
         match name.split_once(',') {
             Some((domain, name)) => {
-                self.only(kind, &|it| it["name"] == name && it["protectionDomainId"] == domain).await
+                self.find_unique(kind, &|it| it["name"] == name && it["protectionDomainId"] == domain).await
             }
-            None => self.only(kind, &|it| it["name"] == name).await,
+            None => self.find_unique(kind, &|it| it["name"] == name).await,
         }
     }
 
-    async fn only(&self, kind: Kind, matches: &(dyn Fn(&Value) -> bool + Sync)) -> Result<Id> {
+    async fn find_unique(&self, kind: Kind, matches: &(dyn Fn(&Value) -> bool + Sync)) -> Result<Id> {
         let mut objects = self.objects(kind).await?;
         objects.retain(matches);
         match objects.as_slice() {
@@ -102,7 +102,7 @@ impl Call {
 
     /// The objects of `ids`, all of which must exist.
     async fn selected(&self, kind: Kind, params: &Params) -> Result<Vec<Value>> {
-        let ids = params.need::<Vec<String>>("ids")?;
+        let ids = params.require::<Vec<String>>("ids")?;
         let ids: HashSet<String> = ids.iter().map(|id| Ok(kind.parse(id)?.to_string())).collect::<Result<_>>()?;
         let mut objects = self.objects(kind).await?;
         objects.retain(|object| ids.contains(text(&object["id"])));
@@ -116,14 +116,14 @@ impl Call {
         self.object(id).await?;
         let (mut objects, wanted) = (self.objects(kind).await?, json!(id));
         match tie {
-            links::Tie::All => {}
-            links::Tie::Field(field) => objects.retain(|object| object[field] == wanted),
-            links::Tie::Mapping => objects.retain(|volume| {
+            links::Membership::All => {}
+            links::Membership::Field(field) => objects.retain(|object| object[field] == wanted),
+            links::Membership::Mapping => objects.retain(|volume| {
                 volume["mappedSdcInfo"].as_array().is_some_and(|all| all.iter().any(|one| one["sdcId"] == wanted))
             }),
-            links::Tie::Device => {
+            links::Membership::Device => {
                 let devices = self.servers().await?.into_iter().flat_map(|row| row.devices);
-                let here = devices.filter(|device| id.is(device.pool_id));
+                let here = devices.filter(|device| id.has_number(device.pool_id));
                 let servers: HashSet<String> = here.map(|device| Kind::Sds.id(device.sds_id).to_string()).collect();
                 objects.retain(|sds| servers.contains(text(&sds["id"])));
                 // PyPowerFlex reads `sdsId` of each entry, and goscaleio reads it as an Sds.

@@ -14,7 +14,7 @@ use crate::{
     cluster::{Rate, Traffic},
     gateway::{
         Error, Result,
-        call::Call,
+        call::RequestContext,
         id::{Id, Kind},
         params::Params,
     },
@@ -23,13 +23,13 @@ use crate::{
 /// The window over which clients measure rates.
 const RATE_SECONDS: u32 = 10;
 /// A new leader gets a report for every device within two seconds, or declares the device down after three.
-const CAPACITY_TRIES: usize = 50;
-const CAPACITY_PAUSE: Duration = Duration::from_millis(200);
+const CAPACITY_ATTEMPTS: usize = 50;
+const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum properties in a query, each returned for every object. PyPowerFlex requests 216 for a pool.
-const MOST_PROPERTIES: usize = 1_024;
+const MAX_PROPERTIES: usize = 1_024;
 
 /// Everything that statistics are computed from.
-struct Figures {
+struct StatisticsSource {
     pools: Vec<PoolRow>,
     servers: Vec<pb::SdsRow>,
     volumes: Vec<pb::Volume>,
@@ -38,10 +38,10 @@ struct Figures {
     traffic: Traffic,
 }
 
-impl Call {
+impl RequestContext {
     pub(super) async fn statistics(&self, id: Id) -> Result<Value> {
         self.object(id).await?;
-        let mut statistics = self.figures(id.kind, Some(id)).await?.of(id);
+        let mut statistics = self.statistics_source(id.kind, Some(id)).await?.statistics(id);
         if id.kind == Kind::System {
             statistics["numOfSdc"] = json!(self.clients().await?.len());
             statistics["numOfProtectionDomains"] = json!(self.domains().await?.len());
@@ -50,26 +50,26 @@ impl Call {
     }
 
     pub(super) async fn selected_statistics(&self, kind: Kind, params: &Params) -> Result<Value> {
-        let properties: Vec<String> = params.need("properties")?;
-        if properties.len() > MOST_PROPERTIES {
-            return Err(Error::malformed(format!("Ask for at most {MOST_PROPERTIES} properties at once")));
+        let properties: Vec<String> = params.require("properties")?;
+        if properties.len() > MAX_PROPERTIES {
+            return Err(Error::malformed(format!("Ask for at most {MAX_PROPERTIES} properties at once")));
         }
         if kind == Kind::System {
             return Ok(select(&self.statistics(self.system_id().await?).await?, &properties));
         }
         let objects =
             if params.is_set("allIds") { self.objects(kind).await } else { self.selected(kind, params).await }?;
-        let (figures, mut answer) = (self.figures(kind, None).await?, Map::new());
+        let (figures, mut answer) = (self.statistics_source(kind, None).await?, Map::new());
         for object in objects {
             let id = kind.parse(text(&object["id"]))?;
-            answer.insert(id.to_string(), select(&figures.of(id), &properties));
+            answer.insert(id.to_string(), select(&figures.statistics(id), &properties));
         }
         Ok(answer.into())
     }
 
     pub(super) async fn sdc_traffic(&self, sdc: Id) -> Result<Value> {
         self.object(sdc).await?;
-        let figures = self.figures(Kind::Sdc, None).await?;
+        let figures = self.statistics_source(Kind::Sdc, None).await?;
         let row = |volume: &pb::Volume| {
             let [read, write] = figures.counters(sdc, &[volume]);
             json!({ "sdcId": sdc, "volumeId": Kind::Volume.id(volume.id), "readBwc": read, "writeBwc": write })
@@ -77,7 +77,7 @@ impl Call {
         Ok(figures.volumes_of(sdc).into_iter().map(row).collect())
     }
 
-    async fn figures(&self, kind: Kind, only: Option<Id>) -> Result<Figures> {
+    async fn statistics_source(&self, kind: Kind, only: Option<Id>) -> Result<StatisticsSource> {
         let has_capacity = matches!(kind, Kind::System | Kind::ProtectionDomain | Kind::StoragePool);
         let has_devices = has_capacity || matches!(kind, Kind::FaultSet | Kind::Sds | Kind::Device);
         let pools = if has_capacity { self.measured_pools().await? } else { Vec::new() };
@@ -87,24 +87,30 @@ impl Call {
             None => self.volumes().await?,
         };
         let members = members(kind, self.system_id().await?, &pools, &volumes);
-        Ok(Figures { pools, servers, volumes, members, traffic: self.app.monitor.view().measured.io.traffic.clone() })
+        Ok(StatisticsSource {
+            pools,
+            servers,
+            volumes,
+            members,
+            traffic: self.app.monitor.view().stats.io.traffic.clone(),
+        })
     }
 
     /// Lists the pools once every device has reported to the leader. Until then a full pool would look empty.
     async fn measured_pools(&self) -> Result<Vec<PoolRow>> {
-        for _ in 0..CAPACITY_TRIES {
+        for _ in 0..CAPACITY_ATTEMPTS {
             let pools = self.pools().await?;
             if pools.iter().all(|pool| pool.allocated_bytes.is_some()) {
                 return Ok(pools);
             }
-            tokio::time::sleep(CAPACITY_PAUSE).await;
+            tokio::time::sleep(CAPACITY_RETRY_DELAY).await;
         }
         Err(Error::unavailable("Not every device has reported its free space to the MDM leader; try again"))
     }
 }
 
-impl Figures {
-    fn of(&self, id: Id) -> Value {
+impl StatisticsSource {
+    fn statistics(&self, id: Id) -> Value {
         let volumes = self.volumes_of(id);
         let ids: Vec<Id> = volumes.iter().map(|volume| Kind::Volume.id(volume.id)).collect();
         let mut statistics = match id.kind {
@@ -188,7 +194,7 @@ impl Figures {
     /// Returns the read and write counters of these volumes, for all clients or only for `id` if it is a client.
     fn counters(&self, id: Id, volumes: &[&pb::Volume]) -> [Value; 2] {
         let keys = volumes.iter().flat_map(|volume| volume.mappings.iter().map(|mapping| (volume.id, mapping.sdc_id)));
-        let keys = keys.filter(|(_, sdc)| id.kind != Kind::Sdc || id.is(*sdc));
+        let keys = keys.filter(|(_, sdc)| id.kind != Kind::Sdc || id.has_number(*sdc));
         let rates: Vec<&[Rate; 2]> = keys.filter_map(|key| self.traffic.get(&key)).collect();
         let in_window = |per_second: f64| (per_second * f64::from(RATE_SECONDS)).round() as u64;
         [0, 1].map(|direction| {

@@ -4,9 +4,9 @@ use pflex_proto::pb::ClusterMember;
 use serde_json::{Value, json};
 
 use super::topology::host_and_port;
-use crate::gateway::{Result, call::Call, id::Kind};
+use crate::gateway::{Result, call::RequestContext, id::Kind};
 
-impl Call {
+impl RequestContext {
     pub(super) async fn system(&self) -> Result<Value> {
         let (id, cluster, settings) = tokio::try_join!(self.system_id(), self.mdm_cluster(), self.settings())?;
         let restricted = settings.get("sdc.approval") == Some(&1);

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use crate::gateway::{
     Result,
-    call::{Call, Properties, label},
+    call::{Properties, RequestContext, label},
     id::{Id, Kind},
-    name::shown,
+    name::to_api_name,
 };
 
-impl Call {
+impl RequestContext {
     pub(super) async fn domain_objects(&self) -> Result<Vec<Value>> {
         let system = self.system_id().await?;
         Ok(self.domains().await?.iter().map(|row| domain(row, system)).collect())
@@ -50,7 +50,7 @@ impl Call {
 fn domain(domain: &pb::Domain, system: Id) -> Value {
     json!({
         "id": Kind::ProtectionDomain.id(domain.id),
-        "name": shown(&domain.name),
+        "name": to_api_name(&domain.name),
         "systemId": system,
         "protectionDomainState": "Active",
         "genType": "Mirroring",
@@ -72,9 +72,9 @@ fn pool(pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -
     let rebuild = pool.rebuild.unwrap_or_default();
     let mut object = json!({
         "id": Kind::StoragePool.id(pool.id),
-        "name": shown(&pool.name),
+        "name": to_api_name(&pool.name),
         "protectionDomainId": Kind::ProtectionDomain.id(pool.domain_id),
-        "mediaType": labels.label(pool.id, label::MEDIA_TYPE),
+        "mediaType": labels.label(pool.id, label::MEDIA_TYPE_LABEL),
         "dataLayout": "MediumGranularity",
         "compressionMethod": "Invalid",
         "externalAccelerationType": "None",
@@ -111,13 +111,13 @@ fn pool(pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -
 
 fn fault_set(set: &pb::FaultSetRow) -> Value {
     let domain = Kind::ProtectionDomain.id(set.domain_id);
-    json!({ "id": Kind::FaultSet.id(set.id), "name": shown(&set.name), "protectionDomainId": domain })
+    json!({ "id": Kind::FaultSet.id(set.id), "name": to_api_name(&set.name), "protectionDomainId": domain })
 }
 
 fn sds(row: &pb::SdsRow, labels: &Properties, release: &str) -> Option<Value> {
     let sds = row.sds.as_ref()?;
     let (host, port) = host_and_port(sds.addresses.as_ref().map_or("", |addresses| &addresses.data));
-    let ips = host.as_deref().or(labels.label(sds.id, label::IPS)).into_iter().flat_map(|ips| ips.split(','));
+    let ips = host.as_deref().or(labels.label(sds.id, label::IPS_LABEL)).into_iter().flat_map(|ips| ips.split(','));
     let maintenance = match (sds.maintenance_since_ms, sds.protected_since_ms) {
         (Some(_), _) => "InMaintenance",
         (None, Some(_)) => "SetMaintenanceInProgress",
@@ -125,11 +125,11 @@ fn sds(row: &pb::SdsRow, labels: &Properties, release: &str) -> Option<Value> {
     };
     Some(json!({
         "id": Kind::Sds.id(sds.id),
-        "name": shown(&sds.name),
+        "name": to_api_name(&sds.name),
         "protectionDomainId": Kind::ProtectionDomain.id(sds.domain_id),
         "faultSetId": Kind::FaultSet.id_unless_zero(sds.fault_set_id),
         "ipList": ips.map(|ip| json!({ "ip": ip, "role": "all" })).collect::<Value>(),
-        "port": port.or_else(|| labels.label(sds.id, label::PORT)?.parse().ok()),
+        "port": port.or_else(|| labels.label(sds.id, label::PORT_LABEL)?.parse().ok()),
         "sdsState": "Normal",
         "mdmConnectionState": connection(&row.status),
         "membershipState": if sds.alive { "Joined" } else { "Decoupled" },
@@ -146,7 +146,7 @@ fn sds(row: &pb::SdsRow, labels: &Properties, release: &str) -> Option<Value> {
 fn device(device: &pb::Device, labels: &Properties) -> Value {
     json!({
         "id": Kind::Device.id(device.id),
-        "name": labels.label(device.id, label::NAME).map_or_else(|| format!("device-{}", device.id), str::to_owned),
+        "name": labels.label(device.id, label::NAME_LABEL).map_or_else(|| format!("device-{}", device.id), str::to_owned),
         "sdsId": Kind::Sds.id(device.sds_id),
         "storagePoolId": Kind::StoragePool.id_unless_zero(device.pool_id),
         "accelerationPoolId": null,
@@ -156,7 +156,7 @@ fn device(device: &pb::Device, labels: &Properties) -> Value {
         "capacityLimitInKb": device.capacity_bytes / 1_024,
         "deviceState": if device.draining_since_ms.is_some() { "RemovePending" } else { "Normal" },
         "errorState": if device.alive { "None" } else { "Error" },
-        "mediaType": labels.label(device.id, label::MEDIA_TYPE),
+        "mediaType": labels.label(device.id, label::MEDIA_TYPE_LABEL),
         "externalAccelerationType": "None",
     })
 }
@@ -167,7 +167,7 @@ fn sdc(row: &pb::SdcRow, system: Id) -> Option<Value> {
     let digits = system.to_string().to_uppercase();
     Some(json!({
         "id": Kind::Sdc.id(sdc.id),
-        "name": shown(&sdc.name),
+        "name": to_api_name(&sdc.name),
         "systemId": system,
         "sdcIp": ip,
         "sdcIps": ip.as_slice(),

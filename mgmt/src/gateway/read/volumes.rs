@@ -9,9 +9,9 @@ use super::topology::sdc_ip;
 use crate::{
     gateway::{
         Result,
-        call::{Call, Properties, label},
+        call::{Properties, RequestContext, label},
         id::{Id, Kind},
-        name::shown,
+        name::to_api_name,
     },
     show,
 };
@@ -28,7 +28,7 @@ struct Context {
     existing: BTreeSet<Id>,
 }
 
-impl Call {
+impl RequestContext {
     pub(super) async fn volume_objects(&self, only: Option<Id>) -> Result<Vec<Value>> {
         let rows = async {
             match only {
@@ -39,7 +39,7 @@ impl Call {
         let (mut rows, properties, schedules) =
             tokio::try_join!(rows, self.properties(Kind::Volume, only), self.schedules())?;
         for row in &mut rows {
-            for old in self.app.gateway.revocations.of(Kind::Volume.id(row.id)) {
+            for old in self.app.gateway.revocations.pending_mappings(Kind::Volume.id(row.id)) {
                 row.mappings.retain(|mapping| mapping.sdc_id != old.sdc_id);
                 row.mappings.push(old);
             }
@@ -48,7 +48,7 @@ impl Call {
         if let Some(ancestor) = only.and(rows.first()).and_then(|row| properties.ancestor(row)) {
             match self.volume(ancestor).await {
                 Ok(_) => existing.extend([ancestor]),
-                Err(error) => error.unless_volume_is_gone()?,
+                Err(error) => error.ignore_missing_volume()?,
             }
         }
         let mut context = Context { properties, existing, ..Context::default() };
@@ -84,12 +84,12 @@ impl Call {
         let policy = |schedule: &pb::Schedule| {
             json!({
                 "id": Kind::SnapshotPolicy.id(schedule.id),
-                "name": shown(&schedule.name),
+                "name": to_api_name(&schedule.name),
                 "systemId": system,
                 "snapshotPolicyState": "Active",
                 "autoSnapshotCreationCadenceInMin": schedule.every_minutes,
                 "numOfRetainedSnapshotsPerLevel": schedule.keep,
-                "snapshotAccessMode": access_mode(labels.label(schedule.id, label::WRITABLE).is_none()),
+                "snapshotAccessMode": access_mode(labels.label(schedule.id, label::WRITABLE_LABEL).is_none()),
                 "secureSnapshots": false,
                 "numOfSourceVolumes": schedule.volumes.len(),
                 "numOfAutoSnapshots": volumes.iter().filter(|volume| volume.policy_id == schedule.id).count(),
@@ -106,10 +106,10 @@ impl Context {
         let ancestor = self.properties.ancestor(volume);
         let mappings: Vec<Value> = volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect();
         // A schedule's snapshot becomes writable when it is first mapped read-write.
-        let on_demand = self.policy_labels.label(volume.policy_id, label::WRITABLE).is_some();
+        let on_demand = self.policy_labels.label(volume.policy_id, label::WRITABLE_LABEL).is_some();
         json!({
             "id": Kind::Volume.id(volume.id),
-            "name": shown(&volume.name),
+            "name": to_api_name(&volume.name),
             "sizeInKb": volume.size_bytes / 1_024,
             "storagePoolId": Kind::StoragePool.id(volume.pool_id),
             "vtreeId": Kind::VTree.id(volume.vtree_id),
@@ -134,7 +134,7 @@ impl Context {
         let sdc = self.clients.get(&mapping.sdc_id);
         json!({
             "sdcId": Kind::Sdc.id(mapping.sdc_id),
-            "sdcName": sdc.map(|sdc| shown(&sdc.name)),
+            "sdcName": sdc.map(|sdc| to_api_name(&sdc.name)),
             "sdcIp": sdc.and_then(sdc_ip),
             "accessMode": access_mode(mapping.access() == Access::ReadOnly),
             "limitIops": mapping.iops_limit,
@@ -146,7 +146,7 @@ impl Context {
 fn tree(base: &pb::Volume) -> Value {
     json!({
         "id": Kind::VTree.id(base.vtree_id),
-        "name": shown(&base.name),
+        "name": to_api_name(&base.name),
         "storagePoolId": Kind::StoragePool.id(base.pool_id),
         "baseVolumeId": Kind::Volume.id(base.id),
         "rootVolumes": [Kind::Volume.id(base.id)],

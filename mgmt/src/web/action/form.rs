@@ -3,24 +3,24 @@
 use maud::{Markup, html};
 
 use super::{
-    Typed,
-    table::{ACTIONS, Action, Field, Kind, Place},
+    FormValues,
+    table::{ACTIONS, Action, Field, FieldKind, FormLocation},
 };
-use crate::{cluster::Reading, login::Viewer};
+use crate::{cluster::ClusterPoll, login::Viewer};
 
 /// Renders the forms at `place` that the user's role allows. `object` is the page's subject, `typed` holds values to
 /// prefill, and `snapshots` are the volume's snapshots.
 pub(crate) fn forms(
-    place: Place,
+    place: FormLocation,
     object: &str,
     viewer: &Viewer,
-    known: &Reading,
-    typed: &Typed,
+    known: &ClusterPoll,
+    typed: &FormValues,
     snapshots: &[&str],
 ) -> Markup {
-    let actions = ACTIONS.iter().filter(|action| action.place == place && viewer.may(action.role));
+    let actions = ACTIONS.iter().filter(|action| action.location == place && viewer.has_role(action.role));
     let actions: Vec<_> = actions
-        .filter(|action| !snapshots.is_empty() || action.fields.iter().all(|field| field.kind != Kind::Snapshot))
+        .filter(|action| !snapshots.is_empty() || action.fields.iter().all(|field| field.kind != FieldKind::Snapshot))
         .collect();
     html! {
         @if !actions.is_empty() {
@@ -36,11 +36,18 @@ pub(crate) fn forms(
     }
 }
 
-fn form(action: &Action, object: &str, viewer: &Viewer, known: &Reading, typed: &Typed, snapshots: &[&str]) -> Markup {
-    let is_grave = action.fields.iter().any(|field| field.kind == Kind::Again);
+fn form(
+    action: &Action,
+    object: &str,
+    viewer: &Viewer,
+    known: &ClusterPoll,
+    typed: &FormValues,
+    snapshots: &[&str],
+) -> Markup {
+    let is_grave = action.fields.iter().any(|field| field.kind == FieldKind::ConfirmName);
     html! {
         form method="post" action={ "/do/" (action.path) } {
-            p { (action.what) }
+            p { (action.description) }
             input type="hidden" name="csrf" value=(viewer.csrf());
             @for field in action.fields {
                 (input(field, object, known, typed.get(&(action.path, field.name)).map(String::as_str), snapshots))
@@ -51,14 +58,14 @@ fn form(action: &Action, object: &str, viewer: &Viewer, known: &Reading, typed: 
 }
 
 /// Maximum entries in a drop-down list; beyond it a text field is shown.
-const MOST_CHOICES: usize = 200;
+const MAX_CHOICES: usize = 200;
 
-fn one_of<'a>(field: &Field, names: impl Iterator<Item = &'a str>) -> Markup {
-    let names: Vec<_> = names.take(MOST_CHOICES + 1).collect();
+fn select_or_input<'a>(field: &Field, names: impl Iterator<Item = &'a str>) -> Markup {
+    let names: Vec<_> = names.take(MAX_CHOICES + 1).collect();
     html! {
         label {
             (field.label)
-            @if names.len() > MOST_CHOICES {
+            @if names.len() > MAX_CHOICES {
                 input name=(field.name) required autocomplete="off" spellcheck="false";
             } @else {
                 select name=(field.name) { @for name in names { option { (name) } } }
@@ -67,38 +74,38 @@ fn one_of<'a>(field: &Field, names: impl Iterator<Item = &'a str>) -> Markup {
     }
 }
 
-fn input(field: &Field, object: &str, known: &Reading, typed: Option<&str>, snapshots: &[&str]) -> Markup {
+fn input(field: &Field, object: &str, known: &ClusterPoll, typed: Option<&str>, snapshots: &[&str]) -> Markup {
     let pools = || known.pools.iter().filter_map(|row| row.pool.as_ref()).map(|pool| pool.name.as_str());
     let clients = || known.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| sdc.name.as_str());
     html! {
         @match field.kind {
-            Kind::Object => input type="hidden" name=(field.name) value=(object);,
-            Kind::Again => label {
+            FieldKind::Object => input type="hidden" name=(field.name) value=(object);,
+            FieldKind::ConfirmName => label {
                 (field.label) ": " b { (object) }
                 input name=(field.name) required autocomplete="off" spellcheck="false";
             },
-            Kind::Text | Kind::Optional => label {
+            FieldKind::Text | FieldKind::Optional => label {
                 (field.label)
                 input name=(field.name) value=[typed] autocomplete="off" spellcheck="false";
             },
-            Kind::Password => label {
+            FieldKind::Password => label {
                 (field.label)
                 input name=(field.name) type="password" required autocomplete="new-password";
             },
-            Kind::Secret => label {
+            FieldKind::Secret => label {
                 (field.label)
                 input name=(field.name) type="password" autocomplete="new-password";
             },
-            Kind::Size | Kind::Number if field.is_optional => label {
+            FieldKind::Size | FieldKind::Number if field.is_optional => label {
                 (field.label)
                 input name=(field.name) autocomplete="off" placeholder="unchanged";
             },
-            Kind::Size => label { (field.label) input name=(field.name) required autocomplete="off" placeholder="10GiB"; },
-            Kind::Number => label { (field.label) input name=(field.name) type="number" min="0" value="0" required; },
-            Kind::Pool => (one_of(field, pools())),
-            Kind::Client => (one_of(field, clients())),
-            Kind::Snapshot => (one_of(field, snapshots.iter().copied())),
-            Kind::Choice(choices) => label {
+            FieldKind::Size => label { (field.label) input name=(field.name) required autocomplete="off" placeholder="10GiB"; },
+            FieldKind::Number => label { (field.label) input name=(field.name) type="number" min="0" value="0" required; },
+            FieldKind::Pool => (select_or_input(field, pools())),
+            FieldKind::Client => (select_or_input(field, clients())),
+            FieldKind::Snapshot => (select_or_input(field, snapshots.iter().copied())),
+            FieldKind::Choice(choices) => label {
                 (field.label)
                 select name=(field.name) { @for (value, label) in choices {
                     option value=(value) selected[typed == Some(*value)] { (label) }
@@ -115,17 +122,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_of_thousands_of_clients_is_typed_and_not_chosen() {
+    fn many_clients_get_a_text_field_instead_of_a_list() {
         let client = |n: usize| SdcRow {
             sdc: Some(Sdc { name: format!("client-{n}"), ..Default::default() }),
             ..Default::default()
         };
         let shown = |count| {
-            let known = Reading { clients: (0..count).map(client).collect(), ..Reading::default() };
-            let field = Field { name: "client", label: "Client", kind: Kind::Client, is_optional: false };
-            input(&field, "", &known, None, &[]).into_string()
+            let reading = ClusterPoll { clients: (0..count).map(client).collect(), ..ClusterPoll::default() };
+            let field = Field { name: "client", label: "Client", kind: FieldKind::Client, is_optional: false };
+            input(&field, "", &reading, None, &[]).into_string()
         };
-        assert!(shown(MOST_CHOICES).contains("<option>client-199</option>"));
+        assert!(shown(MAX_CHOICES).contains("<option>client-199</option>"));
         let many = shown(8_192);
         assert!(many.contains("<input name=\"client\" required") && !many.contains("client-0"), "{many}");
     }

@@ -8,35 +8,35 @@ use serde_json::Value;
 use crate::notify::TestError;
 
 /// Maximum length of one value; sized for webhook URLs.
-const MOST_BYTES: usize = 2_048;
+const MAX_VALUE_BYTES: usize = 2_048;
 
 /// Why an action was not done.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum ActionError {
     /// A parameter is invalid.
     #[error("{0}")]
-    Value(String),
+    InvalidValue(String),
     /// The viewer's role is too low.
     #[error("your role does not allow this; an administrator can give you another one")]
-    Role,
+    InsufficientRole,
     /// The CSRF check failed: the page is stale, or another site sent the request.
     #[error("the form is outdated or came from another site (CSRF check); reload the page and try again")]
-    Forged,
+    Csrf,
     /// The MDM call failed.
     #[error("{}", crate::cluster::explain(.0))]
     Cluster(#[from] MdmError),
     /// A precondition is not met.
     #[error("{0}")]
-    NotYet(String),
+    Precondition(String),
     /// The action failed in the console itself.
     #[error("{0}")]
     Failed(String),
 }
 
-impl From<TestError> for Refusal {
+impl From<TestError> for ActionError {
     fn from(error: TestError) -> Self {
         match error {
-            TestError::NotSet(_) => Self::NotYet(error.to_string()),
+            TestError::NotSet(_) => Self::Precondition(error.to_string()),
             TestError::Failed(why) => Self::Failed(why),
         }
     }
@@ -44,26 +44,26 @@ impl From<TestError> for Refusal {
 
 /// An action's parameters, by field name.
 #[derive(Debug, Default)]
-pub(crate) struct Given(BTreeMap<String, String>);
+pub(crate) struct ActionParams(BTreeMap<String, String>);
 
-impl From<Vec<(String, String)>> for Given {
+impl From<Vec<(String, String)>> for ActionParams {
     fn from(pairs: Vec<(String, String)>) -> Self {
         Self(pairs.into_iter().collect())
     }
 }
 
-impl Given {
+impl ActionParams {
     /// Parses a JSON object of strings, numbers and booleans.
-    pub(crate) fn from_json(value: Value) -> Result<Self, Refusal> {
+    pub(crate) fn from_json(value: Value) -> Result<Self, ActionError> {
         let Value::Object(object) = value else {
-            return Err(Refusal::Value("the body must be a JSON object".to_owned()));
+            return Err(ActionError::InvalidValue("the body must be a JSON object".to_owned()));
         };
         let pair = |(key, value): (String, Value)| match value {
             Value::String(text) => Ok((key, text)),
             Value::Number(number) => Ok((key, number.to_string())),
             Value::Bool(truth) => Ok((key, if truth { "yes" } else { "no" }.to_owned())),
             Value::Null | Value::Array(_) | Value::Object(_) => {
-                Err(Refusal::Value(format!("`{key}` must be a string, number or boolean")))
+                Err(ActionError::InvalidValue(format!("`{key}` must be a string, number or boolean")))
             }
         };
         object.into_iter().map(pair).collect::<Result<_, _>>().map(Self)
@@ -88,47 +88,48 @@ impl Given {
     pub(crate) fn optional<T>(
         &self,
         name: &str,
-        read: impl FnOnce(&Self, &str) -> Result<T, Refusal>,
-    ) -> Result<Option<T>, Refusal> {
+        read: impl FnOnce(&Self, &str) -> Result<T, ActionError>,
+    ) -> Result<Option<T>, ActionError> {
         (!self.raw(name).trim().is_empty()).then(|| read(self, name)).transpose()
     }
 
     /// A value that must be there.
-    pub(crate) fn text(&self, name: &str) -> Result<String, Refusal> {
+    pub(crate) fn text(&self, name: &str) -> Result<String, ActionError> {
         match self.raw(name).trim() {
-            "" => Err(Refusal::Value(format!("`{name}` is missing"))),
-            text if text.len() > MOST_BYTES => Err(Refusal::Value(format!("`{name}` is too long"))),
+            "" => Err(ActionError::InvalidValue(format!("`{name}` is missing"))),
+            text if text.len() > MAX_VALUE_BYTES => Err(ActionError::InvalidValue(format!("`{name}` is too long"))),
             text => Ok(text.to_owned()),
         }
     }
 
     /// A [`VolumeSize`](pflex_common::input::VolumeSize) or a [`NewSize`](pflex_common::input::NewSize).
-    pub(crate) fn size<S: std::str::FromStr<Err = String>>(&self, name: &str) -> Result<S, Refusal> {
+    pub(crate) fn size<S: std::str::FromStr<Err = String>>(&self, name: &str) -> Result<S, ActionError> {
         self.parsed(name, str::parse)
     }
 
     /// In bytes per second.
-    pub(crate) fn rate(&self, name: &str) -> Result<u64, Refusal> {
+    pub(crate) fn rate(&self, name: &str) -> Result<u64, ActionError> {
         self.parsed(name, parse_rate)
     }
 
-    fn parsed<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, Refusal> {
+    fn parsed<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, ActionError> {
         let text = self.text(name)?;
-        parse(&text).map_err(|why| Refusal::Value(format!("`{name}` is “{text}”; {why}")))
+        parse(&text).map_err(|why| ActionError::InvalidValue(format!("`{name}` is “{text}”; {why}")))
     }
 
-    pub(crate) fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, Refusal> {
+    pub(crate) fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, ActionError> {
         let text = self.text(name)?;
-        text.parse()
-            .map_err(|_| Refusal::Value(format!("`{name}` must be a non-negative whole number in range, got “{text}”")))
+        text.parse().map_err(|_| {
+            ActionError::InvalidValue(format!("`{name}` must be a non-negative whole number in range, got “{text}”"))
+        })
     }
 
     /// Parses a two-way choice; returns `true` for the word `yes`.
-    pub(crate) fn is(&self, name: &str, yes: &str, no: &str) -> Result<bool, Refusal> {
+    pub(crate) fn choice(&self, name: &str, yes: &str, no: &str) -> Result<bool, ActionError> {
         match self.text(name)? {
             text if text == yes => Ok(true),
             text if text == no => Ok(false),
-            text => Err(Refusal::Value(format!("`{name}` must be `{yes}` or `{no}`, got “{text}”"))),
+            text => Err(ActionError::InvalidValue(format!("`{name}` must be `{yes}` or `{no}`, got “{text}”"))),
         }
     }
 }
@@ -141,12 +142,13 @@ mod tests {
 
     #[test]
     fn wrong_values_are_named() {
-        let given = Given::from_json(json!({"size": "x", "n": 5, "yes": true, "big": "9".repeat(3_000)})).unwrap();
-        assert_eq!((given.number::<u32>("n").unwrap(), given.is("yes", "yes", "no").unwrap()), (5, true));
-        assert!(given.rate("size").unwrap_err().to_string().contains("“x”"));
-        assert_eq!(given.text("none").unwrap_err().to_string(), "`none` is missing");
-        assert_eq!(given.text("big").unwrap_err().to_string(), "`big` is too long");
-        assert!(given.number::<u8>("size").is_err());
-        assert!(Given::from_json(json!([1])).is_err() && Given::from_json(json!({"a": {}})).is_err());
+        let params =
+            ActionParams::from_json(json!({"size": "x", "n": 5, "yes": true, "big": "9".repeat(3_000)})).unwrap();
+        assert_eq!((params.number::<u32>("n").unwrap(), params.choice("yes", "yes", "no").unwrap()), (5, true));
+        assert!(params.rate("size").unwrap_err().to_string().contains("“x”"));
+        assert_eq!(params.text("none").unwrap_err().to_string(), "`none` is missing");
+        assert_eq!(params.text("big").unwrap_err().to_string(), "`big` is too long");
+        assert!(params.number::<u8>("size").is_err());
+        assert!(ActionParams::from_json(json!([1])).is_err() && ActionParams::from_json(json!({"a": {}})).is_err());
     }
 }

@@ -11,7 +11,7 @@ use pflex_proto::pb::{
 use serde_json::Value;
 
 use super::{
-    Given, Refusal,
+    ActionError, ActionParams,
     mappings::{self, find_client, find_volume},
     perform::perform,
     table::{Action, SnapshotVerb, Verb},
@@ -34,49 +34,57 @@ pub(crate) async fn run(
     action: &Action,
     app: &App,
     viewer: &Viewer,
-    given: &Given,
-    query: &Given,
-) -> Result<Notice, Refusal> {
-    if !viewer.may(action.role) {
-        return Err(Refusal::Role);
+    params: &ActionParams,
+    query: &ActionParams,
+) -> Result<Notice, ActionError> {
+    if !viewer.has_role(action.role) {
+        return Err(ActionError::InsufficientRole);
     }
-    let unknown = unknown_fields(action, given, query)?;
-    let before = if action.verb == Verb::UnmapVolume { open_connections(viewer, given).await } else { None };
-    let text = perform(action, app, viewer, given).await.map_err(|refusal| match refusal {
+    let unknown = unknown_fields(action, params, query)?;
+    let before = if action.verb == Verb::UnmapVolume { open_connections_warning(viewer, params).await } else { None };
+    let text = perform(action, app, viewer, params).await.map_err(|refusal| match refusal {
         // A missing field is often a misspelt one.
-        Refusal::Value(why) if !unknown.is_empty() => {
-            Refusal::Value(format!("{why}; unknown fields: {}", unknown::listed(unknown.iter().copied())))
-        }
+        ActionError::InvalidValue(why) if !unknown.is_empty() => ActionError::InvalidValue(format!(
+            "{why}; unknown fields: {}",
+            unknown::format_names(unknown.iter().copied())
+        )),
         other => other,
     })?;
-    let warnings = [before, warning_after(action.verb, viewer, given).await, unknown::ignored(&unknown)];
+    let warnings = [before, warning_after(action.verb, viewer, params).await, unknown::ignored_warning(&unknown)];
     Ok(Notice { text, warnings: warnings.into_iter().flatten().collect() })
 }
 
 /// What a person must confirm before the action is performed, if anything.
-pub(crate) async fn risk(action: &Action, viewer: &Viewer, given: &Given) -> Option<String> {
+pub(crate) async fn risk(action: &Action, viewer: &Viewer, params: &ActionParams) -> Option<String> {
     match action.verb {
-        _ if !viewer.may(action.role) => None,
-        Verb::MapVolume => further_writer(viewer, given).await,
-        Verb::UnmapVolume => open_connections(viewer, given).await,
+        _ if !viewer.has_role(action.role) => None,
+        Verb::MapVolume => extra_writer_warning(viewer, params).await,
+        Verb::UnmapVolume => open_connections_warning(viewer, params).await,
         _ => None,
     }
 }
 
 /// The names of the fields that will be ignored.
-fn unknown_fields<'a>(action: &Action, given: &'a Given, query: &'a Given) -> Result<Vec<&'a str>, Refusal> {
+fn unknown_fields<'a>(
+    action: &Action,
+    params: &'a ActionParams,
+    query: &'a ActionParams,
+) -> Result<Vec<&'a str>, ActionError> {
     let is_known = |name: &str| action.fields.iter().any(|field| field.name == name);
-    let fields: Vec<_> = given.pairs().filter(|(name, _)| !is_known(name)).chain(query.pairs()).collect();
+    let fields: Vec<_> = params.pairs().filter(|(name, _)| !is_known(name)).chain(query.pairs()).collect();
     let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
     let refuse = |names: &[&str]| {
-        let known = unknown::listed(action.fields.iter().map(|field| field.name));
-        let names = unknown::listed(names.iter().copied());
-        Refusal::Value(format!("unknown field {names}; nothing was changed; the body of {} takes {known}", action.path))
+        let known = unknown::format_names(action.fields.iter().map(|field| field.name));
+        let names = unknown::format_names(names.iter().copied());
+        ActionError::InvalidValue(format!(
+            "unknown field {names}; nothing was changed; the body of {} takes {known}",
+            action.path
+        ))
     };
     for (name, value) in fields {
         let value = Value::from(value);
         if let Some(why) = unknown::refusal(name, &value) {
-            return Err(Refusal::Value(why));
+            return Err(ActionError::InvalidValue(why));
         }
         let is_protection = PROTECTIONS.iter().any(|it| name.starts_with(it)) && !name.starts_with("protection_domain");
         if is_protection && unknown::is_set(&value) {
@@ -84,14 +92,14 @@ fn unknown_fields<'a>(action: &Action, given: &'a Given, query: &'a Given) -> Re
         }
     }
     // With its only field misspelt, an action would remove the setting that it was to change.
-    if !names.is_empty() && !action.fields.is_empty() && !given.pairs().any(|(name, _)| is_known(name)) {
+    if !names.is_empty() && !action.fields.is_empty() && !params.pairs().any(|(name, _)| is_known(name)) {
         return Err(refuse(&names));
     }
     Ok(names)
 }
 
-async fn further_writer(viewer: &Viewer, given: &Given) -> Option<String> {
-    let (request, mut volume, sdc_id) = mappings::request(viewer, given).await.ok()?;
+async fn extra_writer_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let (request, mut volume, sdc_id) = mappings::request(viewer, params).await.ok()?;
     if request.exclusive || request.access() != Access::ReadWrite || guards::writers(&volume).any(|id| id == sdc_id) {
         return None;
     }
@@ -99,9 +107,9 @@ async fn further_writer(viewer: &Viewer, given: &Given) -> Option<String> {
     guards::several_writers(&volume).map(|warning| format!("after this, {warning}"))
 }
 
-async fn open_connections(viewer: &Viewer, given: &Given) -> Option<String> {
-    let volume = find_volume(viewer, &given.text("volume").ok()?).await.ok()?;
-    let sdc = find_client(viewer, &given.text("client").ok()?).await.ok()?;
+async fn open_connections_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let volume = find_volume(viewer, &params.text("volume").ok()?).await.ok()?;
+    let sdc = find_client(viewer, &params.text("client").ok()?).await.ok()?;
     let endpoint: Endpoint = sdc.addresses?.management.parse().ok()?;
     let mut client = SdcManagementClient::new(endpoint.channel(viewer.caller.tls()));
     let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
@@ -110,12 +118,12 @@ async fn open_connections(viewer: &Viewer, given: &Given) -> Option<String> {
 }
 
 /// The change is done, so a failed lookup is no error.
-async fn warning_after(verb: Verb, viewer: &Viewer, given: &Given) -> Option<String> {
-    let name = |field| given.raw(field).trim();
+async fn warning_after(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let name = |field| params.raw(field).trim();
     match verb {
         Verb::MapVolume => guards::several_writers(&find_volume(viewer, name("volume")).await.ok()?),
-        Verb::CreateVolume | Verb::Snapshots(SnapshotVerb::Clone) => overcommitted(viewer, name("name")).await,
-        Verb::ResizeVolume => overcommitted(viewer, name("volume")).await,
+        Verb::CreateVolume | Verb::Snapshots(SnapshotVerb::Clone) => overcommit_warning(viewer, name("name")).await,
+        Verb::ResizeVolume => overcommit_warning(viewer, name("volume")).await,
         Verb::DeleteVolume => {
             let request = SnapshotsRequest { volume: name("volume").to_owned(), limit: 1, ..Default::default() };
             let left = ask!(viewer.caller, SnapshotsClient.list(request)).ok()?.snapshots;
@@ -125,7 +133,7 @@ async fn warning_after(verb: Verb, viewer: &Viewer, given: &Given) -> Option<Str
     }
 }
 
-async fn overcommitted(viewer: &Viewer, volume: &str) -> Option<String> {
+async fn overcommit_warning(viewer: &Viewer, volume: &str) -> Option<String> {
     let pool_id = find_volume(viewer, volume).await.ok()?.pool_id;
     let pools = ask!(viewer.caller, AdminClient.list_pools(ListRequest::default())).ok()?.pools;
     guards::overcommitted(pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == pool_id))?)
@@ -140,8 +148,8 @@ mod tests {
 
     fn ignored(path: &str, body: Value) -> Result<String, String> {
         let action = ACTIONS.iter().find(|action| action.path == path).unwrap();
-        let (given, query) = (Given::from_json(body).unwrap(), Given::default());
-        unknown_fields(action, &given, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
+        let (params, query) = (ActionParams::from_json(body).unwrap(), ActionParams::default());
+        unknown_fields(action, &params, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
     }
 
     #[test]

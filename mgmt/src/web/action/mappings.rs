@@ -6,22 +6,22 @@ use pflex_proto::pb::{
     properties_client::PropertiesClient,
 };
 
-use super::{Given, Refusal};
+use super::{ActionError, ActionParams};
 use crate::{
     cluster::{ask, change},
     login::Viewer,
 };
 
-pub(super) async fn map(viewer: &Viewer, given: &Given) -> Result<MappingReply, Refusal> {
-    let (request, ..) = request(viewer, given).await?;
+pub(super) async fn map(viewer: &Viewer, params: &ActionParams) -> Result<MappingReply, ActionError> {
+    let (request, ..) = request(viewer, params).await?;
     Ok(change!(viewer.caller, PropertiesClient.map_volume_if(request))?)
 }
 
-pub(super) async fn limit(viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
-    let (volume, sdc) = (given.text("volume")?, given.text("client")?);
-    let (iops_limit, bandwidth_limit) = limits(given)?;
+pub(super) async fn limit(viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
+    let (volume, sdc) = (params.text("volume")?, params.text("client")?);
+    let (iops_limit, bandwidth_limit) = limits(params)?;
     if iops_limit.or(bandwidth_limit).is_none() {
-        return Err(Refusal::Value("`iops` and `bandwidth` are missing; give at least one".to_owned()));
+        return Err(ActionError::InvalidValue("`iops` and `bandwidth` are missing; give at least one".to_owned()));
     }
     let said = format!("The limits of volume {volume} on {sdc} were applied.");
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
@@ -30,14 +30,17 @@ pub(super) async fn limit(viewer: &Viewer, given: &Given) -> Result<String, Refu
 }
 
 /// The request of a mapping, the volume as it is now, and the id of the client.
-pub(super) async fn request(viewer: &Viewer, given: &Given) -> Result<(MapVolumeIfRequest, Volume, u32), Refusal> {
-    let (volume, sdc) = (given.text("volume")?, given.text("client")?);
-    let can_write = match given.text("access")?.as_str() {
+pub(super) async fn request(
+    viewer: &Viewer,
+    params: &ActionParams,
+) -> Result<(MapVolumeIfRequest, Volume, u32), ActionError> {
+    let (volume, sdc) = (params.text("volume")?, params.text("client")?);
+    let can_write = match params.text("access")?.as_str() {
         "default" => None,
-        _ => Some(given.is("access", "read-write", "read-only")?),
+        _ => Some(params.choice("access", "read-write", "read-only")?),
     };
-    let (iops_limit, bandwidth_limit) = limits(given)?;
-    let exclusive = given.optional("exclusive", |given, name| given.is(name, "yes", "no"))?.unwrap_or(false);
+    let (iops_limit, bandwidth_limit) = limits(params)?;
+    let exclusive = params.optional("exclusive", |params, name| params.choice(name, "yes", "no"))?.unwrap_or(false);
     let (found, sdc_id) = (find_volume(viewer, &volume).await?, find_client(viewer, &sdc).await?.id);
     let access = match can_write {
         Some(true) => Access::ReadWrite,
@@ -50,18 +53,18 @@ pub(super) async fn request(viewer: &Viewer, given: &Given) -> Result<(MapVolume
     Ok((request, found, sdc_id))
 }
 
-pub(super) async fn find_volume(viewer: &Viewer, name: &str) -> Result<Volume, Refusal> {
+pub(super) async fn find_volume(viewer: &Viewer, name: &str) -> Result<Volume, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
     let volume = ask!(viewer.caller, AdminClient.list_volumes(request))?.volumes.pop();
-    volume.ok_or_else(|| Refusal::Value(format!("volume {name} does not exist")))
+    volume.ok_or_else(|| ActionError::InvalidValue(format!("volume {name} does not exist")))
 }
 
-pub(super) async fn find_client(viewer: &Viewer, name: &str) -> Result<Sdc, Refusal> {
+pub(super) async fn find_client(viewer: &Viewer, name: &str) -> Result<Sdc, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
     let sdc = ask!(viewer.caller, AdminClient.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
-    sdc.ok_or_else(|| Refusal::Value(format!("client {name} does not exist")))
+    sdc.ok_or_else(|| ActionError::InvalidValue(format!("client {name} does not exist")))
 }
 
-fn limits(given: &Given) -> Result<(Option<u64>, Option<u64>), Refusal> {
-    Ok((given.optional("iops", Given::number)?, given.optional("bandwidth", Given::rate)?))
+fn limits(params: &ActionParams) -> Result<(Option<u64>, Option<u64>), ActionError> {
+    Ok((params.optional("iops", ActionParams::number)?, params.optional("bandwidth", ActionParams::rate)?))
 }

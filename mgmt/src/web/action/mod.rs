@@ -13,7 +13,7 @@ mod table;
 mod telling;
 
 pub(crate) use form::forms;
-pub(crate) use given::{Given, Refusal};
+pub(crate) use given::{ActionError, ActionParams};
 pub(crate) use guarded::{risk, run};
-pub(crate) use table::{ACTIONS, Action, Field, Kind, Place};
-pub(crate) use telling::{Typed, typed};
+pub(crate) use table::{ACTIONS, Action, Field, FieldKind, FormLocation};
+pub(crate) use telling::{FormValues, form_values};

@@ -7,29 +7,29 @@ use pflex_proto::pb::{
 };
 use tonic::Code;
 
-use super::{Given, Refusal, table::ScheduleVerb as Verb};
+use super::{ActionError, ActionParams, table::ScheduleVerb as Verb};
 use crate::{
     cluster::{ask, change},
     login::Viewer,
 };
 
-pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
-    let (caller, name) = (&viewer.caller, given.text("schedule")?);
+pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
+    let (caller, name) = (&viewer.caller, params.text("schedule")?);
     match verb {
         Verb::Create => {
             for field in ["every", "keep"] {
-                given.text(field)?;
+                params.text(field)?;
             }
-            let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), given)? };
+            let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
             preview(viewer, &request).await?;
             change!(caller, SnapshotsClient.set_schedule(request))?;
             Ok(format!("Schedule {name} was created. Add volumes on its page."))
         }
         Verb::Change => {
-            let request = request(&name, find(viewer, &name).await?, given)?;
+            let request = request(&name, find(viewer, &name).await?, params)?;
             let SchedulePreview { deleted_snapshots: names, deleted_count: count } = preview(viewer, &request).await?;
-            if count > 0 && given.raw("again").trim() != name {
-                return Err(Refusal::NotYet(format!(
+            if count > 0 && params.raw("again").trim() != name {
+                return Err(ActionError::Precondition(format!(
                     "this change deletes {count} snapshots: {}{}. To confirm it, repeat it with the name of the schedule \
                      typed into the last field (`again`)",
                     names.join(", "),
@@ -43,7 +43,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             })
         }
         Verb::Assign => {
-            let volume = given.text("volume")?;
+            let volume = params.text("volume")?;
             let said = format!("Volume {volume} is on schedule {name}.");
             change!(
                 caller,
@@ -52,17 +52,19 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             Ok(said)
         }
         Verb::Unassign => {
-            let volume = given.text("volume")?;
+            let volume = params.text("volume")?;
             if !find(viewer, &name).await?.volumes.values().any(|member| *member == volume) {
-                return Err(Refusal::Value(format!("volume {volume} is not on schedule {name}")));
+                return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")));
             }
             let said = format!("Volume {volume} was removed from the schedule. Its snapshots are kept.");
             change!(caller, SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
             Ok(said)
         }
         Verb::Delete => {
-            if given.text("again")? != name {
-                return Err(Refusal::Value(format!("the confirmation does not match “{name}”; nothing was deleted")));
+            if params.text("again")? != name {
+                return Err(ActionError::InvalidValue(format!(
+                    "the confirmation does not match “{name}”; nothing was deleted"
+                )));
             }
             let said = format!("Schedule {name} was deleted. Its snapshots are kept.");
             change!(caller, SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name }))?;
@@ -71,24 +73,24 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
     }
 }
 
-async fn find(viewer: &Viewer, name: &str) -> Result<Schedule, Refusal> {
+async fn find(viewer: &Viewer, name: &str) -> Result<Schedule, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
     Ok(ask!(viewer.caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
 }
 
 /// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots that nobody was asked about.
-async fn preview(viewer: &Viewer, request: &SetScheduleRequest) -> Result<SchedulePreview, Refusal> {
+async fn preview(viewer: &Viewer, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
     match ask!(viewer.caller, SnapshotsClient.preview_schedule(request.clone())) {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
-            Err(Refusal::NotYet("an MDM runs an older release; upgrade all MDMs first".to_owned()))
+            Err(ActionError::Precondition("an MDM runs an older release; upgrade all MDMs first".to_owned()))
         }
         answer => Ok(answer?),
     }
 }
 
 /// `old` with the fields that are not empty.
-fn request(name: &str, old: Schedule, given: &Given) -> Result<SetScheduleRequest, Refusal> {
-    let field = |name| Some(given.raw(name).trim()).filter(|text| !text.is_empty());
+fn request(name: &str, old: Schedule, params: &ActionParams) -> Result<SetScheduleRequest, ActionError> {
+    let field = |name| Some(params.raw(name).trim()).filter(|text| !text.is_empty());
     let (at, on, time_zone) = (field("at"), field("on"), field("time_zone"));
     let any_time = at == Some("any");
     let remove_calendar = any_time && old.calendar.is_some();
@@ -107,16 +109,19 @@ fn request(name: &str, old: Schedule, given: &Given) -> Result<SetScheduleReques
     })
 }
 
-fn minutes(text: &str) -> Result<u32, Refusal> {
+fn minutes(text: &str) -> Result<u32, ActionError> {
     if let Some(ambiguous) = duration_warning(text) {
-        return Err(Refusal::Value(format!("`every` is ambiguous: {ambiguous}")));
+        return Err(ActionError::InvalidValue(format!("`every` is ambiguous: {ambiguous}")));
     }
     let ms = parse_duration(text).ok().map(|duration| duration.as_millis()).filter(|ms| ms.is_multiple_of(60_000));
-    ms.and_then(|ms| u32::try_from(ms / 60_000).ok())
-        .ok_or_else(|| Refusal::Value(format!("`every` is “{text:.40}”; give whole minutes, like 15m, 1h or 1d")))
+    ms.and_then(|ms| u32::try_from(ms / 60_000).ok()).ok_or_else(|| {
+        ActionError::InvalidValue(format!("`every` is “{text:.40}”; give whole minutes, like 15m, 1h or 1d"))
+    })
 }
 
-fn numbers(text: &str) -> Result<Vec<u32>, Refusal> {
+fn numbers(text: &str) -> Result<Vec<u32>, ActionError> {
     let numbers: Result<_, _> = text.split(',').map(|number| number.trim().parse()).collect();
-    numbers.map_err(|_| Refusal::Value(format!("`keep` is “{text:.40}”; give a number for each level, like 24,7,4")))
+    numbers.map_err(|_| {
+        ActionError::InvalidValue(format!("`keep` is “{text:.40}”; give a number for each level, like 24,7,4"))
+    })
 }

@@ -7,17 +7,17 @@ use pflex_proto::pb::{
     UndeleteVolumeRequest, snapshots_client::SnapshotsClient,
 };
 
-use super::{Given, Refusal, table::SnapshotVerb as Verb};
+use super::{ActionError, ActionParams, table::SnapshotVerb as Verb};
 use crate::{cluster::change, login::Viewer};
 
 /// Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.
-const PATIENCE: Duration = Duration::from_secs(50);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(50);
 
-pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
-    let (caller, volume) = (viewer.caller.clone().within(PATIENCE), given.text("volume")?);
+pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
+    let (caller, volume) = (viewer.caller.clone().with_deadline(SNAPSHOT_TIMEOUT), params.text("volume")?);
     match verb {
         Verb::Take => {
-            let name = given.text("name")?;
+            let name = params.text("name")?;
             let said = format!("Snapshot {volume}@{name} was taken.");
             let request =
                 CreateSnapshotsRequest { targets: vec![SnapshotTarget { volume, name }], ..Default::default() };
@@ -25,19 +25,19 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             Ok(said)
         }
         Verb::Clone => {
-            let request = CloneVolumeRequest { request: None, source: volume.clone(), name: given.text("name")? };
+            let request = CloneVolumeRequest { request: None, source: volume.clone(), name: params.text("name")? };
             let clone = change!(caller, SnapshotsClient.clone_volume(request))?;
             Ok(format!("Volume {} was cloned from {volume}.", clone.name))
         }
         Verb::Restore => {
-            let snapshot = confirmed(given, &volume)?;
+            let snapshot = confirmed_snapshot(params, &volume)?;
             let said = format!("Volume {volume} was restored from {snapshot}.");
             let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
             let safety = change!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
             Ok(format!("{said} Its previous content is in snapshot {}.", safety.name))
         }
         Verb::Delete => {
-            let snapshot = confirmed(given, &volume)?;
+            let snapshot = confirmed_snapshot(params, &volume)?;
             let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
             change!(caller, SnapshotsClient.delete(request))?;
             Ok(format!("Snapshot {snapshot} was deleted."))
@@ -45,16 +45,18 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
     }
 }
 
-pub(super) async fn undelete(viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
-    let request = UndeleteVolumeRequest { request: None, snapshot: given.text("snapshot")? };
+pub(super) async fn undelete(viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
+    let request = UndeleteVolumeRequest { request: None, snapshot: params.text("snapshot")? };
     let volume = change!(viewer.caller, SnapshotsClient.undelete(request))?;
     Ok(format!("Volume {} was restored, with a new id and without its mappings, labels and schedule.", volume.name))
 }
 
 /// The chosen snapshot, once the name of the volume was typed.
-fn confirmed(given: &Given, volume: &str) -> Result<String, Refusal> {
-    if given.text("again")? != volume {
-        return Err(Refusal::Value(format!("the confirmation does not match “{volume}”; nothing was changed")));
+fn confirmed_snapshot(params: &ActionParams, volume: &str) -> Result<String, ActionError> {
+    if params.text("again")? != volume {
+        return Err(ActionError::InvalidValue(format!(
+            "the confirmation does not match “{volume}”; nothing was changed"
+        )));
     }
-    given.text("snapshot")
+    params.text("snapshot")
 }

@@ -21,17 +21,17 @@ pub(crate) enum Verb {
     EnterMaintenance,
     ExitMaintenance,
     DrainServer,
-    KeepServer,
+    CancelServerDrain,
     DrainDevice,
-    KeepDevice,
+    CancelDeviceDrain,
     ApproveClient,
     DisapproveClient,
-    TransferLead,
+    TransferLeadership,
     Acknowledge,
     Snapshots(SnapshotVerb),
     Schedules(ScheduleVerb),
-    Telling(TellingVerb),
-    People(PeopleVerb),
+    Notifications(NotificationVerb),
+    Accounts(AccountVerb),
 }
 
 /// What is done with snapshots and clones.
@@ -55,7 +55,7 @@ pub(crate) enum ScheduleVerb {
 
 /// Actions on notification channels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum TellingVerb {
+pub(crate) enum NotificationVerb {
     SetWebhook,
     TestWebhook,
     SetEmail,
@@ -64,7 +64,7 @@ pub(crate) enum TellingVerb {
 
 /// Actions on users and API keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PeopleVerb {
+pub(crate) enum AccountVerb {
     CreateUser,
     SetPassword,
     SetRole,
@@ -77,7 +77,7 @@ pub(crate) enum PeopleVerb {
 
 /// Where an action's form is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum FormLocation {
     /// Above the list.
     List(List),
     /// On the page of one object, which the first field names.
@@ -88,11 +88,11 @@ pub(crate) enum Place {
 
 /// The input type of a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum FieldKind {
     /// The name of the page's object.
     Object,
     /// The object's name, retyped to confirm a destructive action.
-    Again,
+    ConfirmName,
     Text,
     /// Text that may be left out.
     Optional,
@@ -116,16 +116,16 @@ pub(crate) enum Kind {
 pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) label: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FieldKind,
     /// If set, an absent or empty value leaves the setting unchanged.
     pub(crate) is_optional: bool,
 }
 
-const fn field(name: &'static str, label: &'static str, kind: Kind) -> Field {
+const fn field(name: &'static str, label: &'static str, kind: FieldKind) -> Field {
     Field { name, label, kind, is_optional: false }
 }
 
-const fn optional(name: &'static str, label: &'static str, kind: Kind) -> Field {
+const fn optional(name: &'static str, label: &'static str, kind: FieldKind) -> Field {
     Field { name, label, kind, is_optional: true }
 }
 
@@ -137,165 +137,165 @@ pub(crate) struct Action {
     pub(crate) path: &'static str,
     pub(crate) title: &'static str,
     /// Describes the action's effect to the user.
-    pub(crate) what: &'static str,
+    pub(crate) description: &'static str,
     pub(crate) role: UserRole,
-    pub(crate) place: Place,
+    pub(crate) location: FormLocation,
     pub(crate) fields: &'static [Field],
 }
 
-const VOLUME: Field = field("volume", "Volume", Kind::Object);
-const SNAPSHOT: Field = field("snapshot", "Snapshot", Kind::Snapshot);
-const VOLUME_AGAIN: Field = field("again", "Type the name of the volume", Kind::Again);
-const SCHEDULE: Field = field("schedule", "Schedule", Kind::Object);
+const VOLUME: Field = field("volume", "Volume", FieldKind::Object);
+const SNAPSHOT: Field = field("snapshot", "Snapshot", FieldKind::Snapshot);
+const CONFIRM_VOLUME: Field = field("again", "Type the name of the volume", FieldKind::ConfirmName);
+const SCHEDULE: Field = field("schedule", "Schedule", FieldKind::Object);
 const EVERY: &str = "Interval, like 15m, 1h or 1d";
 const KEEP: &str = "Snapshots to keep of each level, like 24,7,4";
-const AT: Field = field("at", "Time of day, like 02:30, or any", Kind::Optional);
-const ON: Field = field("on", "Only on these weekdays, like sun or mon-fri", Kind::Optional);
-const TIME_ZONE: Field = field("time_zone", "Time zone, like Europe/Berlin", Kind::Optional);
-const CLIENT: Field = field("client", "Client", Kind::Client);
-const POOL: Field = field("pool", "Pool", Kind::Object);
-const SERVER: Field = field("server", "Server", Kind::Object);
-const DEVICE: Field = field("device", "Device", Kind::Object);
-const THE_CLIENT: Field = field("client", "Client", Kind::Object);
-const ACCESS: Kind = Kind::Choice(&[
+const AT: Field = field("at", "Time of day, like 02:30, or any", FieldKind::Optional);
+const ON: Field = field("on", "Only on these weekdays, like sun or mon-fri", FieldKind::Optional);
+const TIME_ZONE: Field = field("time_zone", "Time zone, like Europe/Berlin", FieldKind::Optional);
+const CLIENT: Field = field("client", "Client", FieldKind::Client);
+const POOL: Field = field("pool", "Pool", FieldKind::Object);
+const SERVER: Field = field("server", "Server", FieldKind::Object);
+const DEVICE: Field = field("device", "Device", FieldKind::Object);
+const PAGE_CLIENT: Field = field("client", "Client", FieldKind::Object);
+const ACCESS: FieldKind = FieldKind::Choice(&[
     ("default", "unchanged; read-write for a new mapping"),
     ("read-write", "read-write"),
     ("read-only", "read-only"),
 ]);
-const IOPS: Field = optional("iops", "Requests per second", Kind::Number);
-const BANDWIDTH: Field = optional("bandwidth", "Bytes per second, like 100MB/s", Kind::Size);
-const EXCLUSIVE: Kind = Kind::Choice(&[("no", "map it anyway"), ("yes", "refuse")]);
-const USER: Field = field("name", "Name", Kind::Text);
-const PASSWORD: Field = field("password", "New password", Kind::Password);
+const IOPS: Field = optional("iops", "Requests per second", FieldKind::Number);
+const BANDWIDTH: Field = optional("bandwidth", "Bytes per second, like 100MB/s", FieldKind::Size);
+const EXCLUSIVE: FieldKind = FieldKind::Choice(&[("no", "map it anyway"), ("yes", "refuse")]);
+const USER: Field = field("name", "Name", FieldKind::Text);
+const PASSWORD: Field = field("password", "New password", FieldKind::Password);
 const ROLE: Field = field(
     "role",
     "Role",
-    Kind::Choice(&[
+    FieldKind::Choice(&[
         ("monitor", "monitor: looks"),
         ("operator", "operator: manages storage"),
         ("admin", "admin: everything"),
     ]),
 );
-const ENCRYPTION: Kind = Kind::Choice(&[
+const ENCRYPTION: FieldKind = FieldKind::Choice(&[
     ("starttls", "STARTTLS, port 587"),
     ("tls", "TLS, port 465"),
     ("none", "none, for a mail server on this host"),
 ]);
-const MOVES: Kind =
-    Kind::Choice(&[("no", "keep its replicas in place"), ("yes", "move its replicas to other servers first")]);
+const MOVES: FieldKind =
+    FieldKind::Choice(&[("no", "keep its replicas in place"), ("yes", "move its replicas to other servers first")]);
 
 macro_rules! actions {
     ($($verb:ident $(($which:expr))? $path:literal $role:ident $place:expr, $title:literal, $what:literal, [$($field:expr),*];)*) => {
         /// All actions, in display order.
         pub(crate) const ACTIONS: &[Action] = &[$(Action {
-            verb: Verb::$verb $(($which))?, path: $path, title: $title, what: $what, role: $role, place: $place, fields: &[$($field),*],
+            verb: Verb::$verb $(($which))?, path: $path, title: $title, description: $what, role: $role, location: $place, fields: &[$($field),*],
         }),*];
     };
 }
 
 actions! {
-    CreateVolume "volumes/create" Operator Place::List(List::Volumes), "Create a volume",
+    CreateVolume "volumes/create" Operator FormLocation::List(List::Volumes), "Create a volume",
         "Volumes are thin provisioned: they use space only as they are written.",
-        [field("name", "Name", Kind::Text), field("pool", "Pool", Kind::Pool), field("size", "Size, like 10GiB", Kind::Size)];
-    MapVolume "volumes/map" Operator Place::Object(List::Volumes), "Map to a client",
+        [field("name", "Name", FieldKind::Text), field("pool", "Pool", FieldKind::Pool), field("size", "Size, like 10GiB", FieldKind::Size)];
+    MapVolume "volumes/map" Operator FormLocation::Object(List::Volumes), "Map to a client",
         "The client exposes the volume as a block device. An empty limit is left unchanged; 0 is unlimited.",
         [VOLUME, CLIENT, field("access", "Access", ACCESS), IOPS, BANDWIDTH, optional("exclusive", "If mapped to another client", EXCLUSIVE)];
-    UnmapVolume "volumes/unmap" Operator Place::Object(List::Volumes), "Unmap from a client",
+    UnmapVolume "volumes/unmap" Operator FormLocation::Object(List::Volumes), "Unmap from a client",
         "Applications that use the volume on that client get IO errors.", [VOLUME, CLIENT];
-    LimitMapping "volumes/limit" Operator Place::Object(List::Volumes), "Limit a client",
+    LimitMapping "volumes/limit" Operator FormLocation::Object(List::Volumes), "Limit a client",
         "Requests above the limits are delayed. An empty limit is left unchanged; 0 is unlimited.",
         [VOLUME, CLIENT, IOPS, BANDWIDTH];
-    ResizeVolume "volumes/resize" Operator Place::Object(List::Volumes), "Resize",
-        "Grows the volume, also while it is in use. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", Kind::Size)];
-    Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator Place::Object(List::Volumes), "Take a snapshot",
+    ResizeVolume "volumes/resize" Operator FormLocation::Object(List::Volumes), "Resize",
+        "Grows the volume, also while it is in use. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", FieldKind::Size)];
+    Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator FormLocation::Object(List::Volumes), "Take a snapshot",
         "Preserves the volume's current content, and uses space only as the volume changes.",
-        [VOLUME, field("name", "Name of the snapshot", Kind::Text)];
-    Snapshots(SnapshotVerb::Clone) "volumes/clone" Operator Place::Object(List::Volumes), "Clone",
+        [VOLUME, field("name", "Name of the snapshot", FieldKind::Text)];
+    Snapshots(SnapshotVerb::Clone) "volumes/clone" Operator FormLocation::Object(List::Volumes), "Clone",
         "A new volume with the same content, writable at once. To clone a snapshot, open its page.",
-        [VOLUME, field("name", "Name of the new volume", Kind::Text)];
-    Snapshots(SnapshotVerb::Restore) "volumes/restore" Operator Place::Object(List::Volumes), "Restore a snapshot",
+        [VOLUME, field("name", "Name of the new volume", FieldKind::Text)];
+    Snapshots(SnapshotVerb::Restore) "volumes/restore" Operator FormLocation::Object(List::Volumes), "Restore a snapshot",
         "Rolls the volume back. Its current content is kept as a safety snapshot. Unmap the volume first.",
-        [VOLUME, SNAPSHOT, VOLUME_AGAIN];
-    Snapshots(SnapshotVerb::Delete) "volumes/delete-snapshot" Operator Place::Object(List::Volumes), "Delete a snapshot",
+        [VOLUME, SNAPSHOT, CONFIRM_VOLUME];
+    Snapshots(SnapshotVerb::Delete) "volumes/delete-snapshot" Operator FormLocation::Object(List::Volumes), "Delete a snapshot",
         "The volume and its other snapshots are unaffected. Space is reclaimed in the background.",
-        [VOLUME, SNAPSHOT, VOLUME_AGAIN];
-    DeleteVolume "volumes/delete" Operator Place::Object(List::Volumes), "Delete",
-        "Permanently deletes the volume's data. Its snapshots are kept.", [VOLUME, field("again", "Type its name", Kind::Again)];
-    UndeleteVolume "volumes/undelete" Operator Place::List(List::Volumes), "Restore a deleted volume",
-        "Recreates the volume under its old name from one of its snapshots.", [field("snapshot", "Snapshot, like db@monday", Kind::Text)];
-    Schedules(ScheduleVerb::Create) "schedules/create" Operator Place::List(List::Schedules), "Create a schedule",
+        [VOLUME, SNAPSHOT, CONFIRM_VOLUME];
+    DeleteVolume "volumes/delete" Operator FormLocation::Object(List::Volumes), "Delete",
+        "Permanently deletes the volume's data. Its snapshots are kept.", [VOLUME, field("again", "Type its name", FieldKind::ConfirmName)];
+    UndeleteVolume "volumes/undelete" Operator FormLocation::List(List::Volumes), "Restore a deleted volume",
+        "Recreates the volume under its old name from one of its snapshots.", [field("snapshot", "Snapshot, like db@monday", FieldKind::Text)];
+    Schedules(ScheduleVerb::Create) "schedules/create" Operator FormLocation::List(List::Schedules), "Create a schedule",
         "Takes snapshots of its volumes and deletes old ones. Without a time zone, times are UTC.",
-        [field("schedule", "Name", Kind::Text), field("every", EVERY, Kind::Text), field("keep", KEEP, Kind::Text), AT, ON, TIME_ZONE];
-    Schedules(ScheduleVerb::Change) "schedules/change" Operator Place::Object(List::Schedules), "Change",
+        [field("schedule", "Name", FieldKind::Text), field("every", EVERY, FieldKind::Text), field("keep", KEEP, FieldKind::Text), AT, ON, TIME_ZONE];
+    Schedules(ScheduleVerb::Change) "schedules/change" Operator FormLocation::Object(List::Schedules), "Change",
         "Empty fields are left unchanged. A change that deletes snapshots lists them and must be confirmed.",
-        [SCHEDULE, field("every", EVERY, Kind::Optional), field("keep", KEEP, Kind::Optional), AT, ON, TIME_ZONE,
-         field("again", "To confirm deleting snapshots, type the schedule's name", Kind::Optional)];
-    Schedules(ScheduleVerb::Assign) "schedules/assign" Operator Place::Object(List::Schedules), "Add a volume",
-        "The volume leaves any other schedule.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
-    Schedules(ScheduleVerb::Unassign) "schedules/unassign" Operator Place::Object(List::Schedules), "Remove a volume",
-        "Its snapshots are kept.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
-    Schedules(ScheduleVerb::Delete) "schedules/delete" Operator Place::Object(List::Schedules), "Delete",
-        "No more snapshots are taken. Existing snapshots are kept.", [SCHEDULE, field("again", "Type its name", Kind::Again)];
-    Rebalance "pools/rebalance" Operator Place::Object(List::Pools), "Rebalance",
+        [SCHEDULE, field("every", EVERY, FieldKind::Optional), field("keep", KEEP, FieldKind::Optional), AT, ON, TIME_ZONE,
+         field("again", "To confirm deleting snapshots, type the schedule's name", FieldKind::Optional)];
+    Schedules(ScheduleVerb::Assign) "schedules/assign" Operator FormLocation::Object(List::Schedules), "Add a volume",
+        "The volume leaves any other schedule.", [SCHEDULE, field("volume", "Volume", FieldKind::Text)];
+    Schedules(ScheduleVerb::Unassign) "schedules/unassign" Operator FormLocation::Object(List::Schedules), "Remove a volume",
+        "Its snapshots are kept.", [SCHEDULE, field("volume", "Volume", FieldKind::Text)];
+    Schedules(ScheduleVerb::Delete) "schedules/delete" Operator FormLocation::Object(List::Schedules), "Delete",
+        "No more snapshots are taken. Existing snapshots are kept.", [SCHEDULE, field("again", "Type its name", FieldKind::ConfirmName)];
+    Rebalance "pools/rebalance" Operator FormLocation::Object(List::Pools), "Rebalance",
         "Moves replicas until they are spread evenly over the devices.", [POOL];
-    Scrub "pools/scrub" Operator Place::Object(List::Pools), "Scrub",
+    Scrub "pools/scrub" Operator FormLocation::Object(List::Pools), "Scrub",
         "Reads and compares all replicas.", [POOL];
-    PauseRebuild "pools/pause-rebuild" Operator Place::Object(List::Pools), "Pause rebuilds",
+    PauseRebuild "pools/pause-rebuild" Operator FormLocation::Object(List::Pools), "Pause rebuilds",
         "Degraded placement groups stay degraded until you resume.", [POOL];
-    ResumeRebuild "pools/resume-rebuild" Operator Place::Object(List::Pools), "Resume rebuilds",
+    ResumeRebuild "pools/resume-rebuild" Operator FormLocation::Object(List::Pools), "Resume rebuilds",
         "Missing replicas are rebuilt again.", [POOL];
-    EnterMaintenance "servers/enter-maintenance" Operator Place::Object(List::Servers), "Enter maintenance",
+    EnterMaintenance "servers/enter-maintenance" Operator FormLocation::Object(List::Servers), "Enter maintenance",
         "A server in maintenance can be stopped without raising an alert.", [SERVER, field("protected", "During maintenance", MOVES)];
-    ExitMaintenance "servers/exit-maintenance" Operator Place::Object(List::Servers), "Leave maintenance",
+    ExitMaintenance "servers/exit-maintenance" Operator FormLocation::Object(List::Servers), "Leave maintenance",
         "The server returns to service and resyncs the writes that it missed.", [SERVER];
-    DrainServer "servers/drain" Operator Place::Object(List::Servers), "Drain",
+    DrainServer "servers/drain" Operator FormLocation::Object(List::Servers), "Drain",
         "Permanently moves all its replicas to other servers.", [SERVER];
-    KeepServer "servers/keep" Operator Place::Object(List::Servers), "Stop draining",
+    CancelServerDrain "servers/keep" Operator FormLocation::Object(List::Servers), "Stop draining",
         "Replicas that have not moved yet stay on the server.", [SERVER];
-    DrainDevice "devices/drain" Operator Place::Object(List::Devices), "Drain",
+    DrainDevice "devices/drain" Operator FormLocation::Object(List::Devices), "Drain",
         "Permanently moves all its replicas to other devices.", [DEVICE];
-    KeepDevice "devices/keep" Operator Place::Object(List::Devices), "Stop draining",
+    CancelDeviceDrain "devices/keep" Operator FormLocation::Object(List::Devices), "Stop draining",
         "Replicas that have not moved yet stay on the device.", [DEVICE];
-    ApproveClient "clients/approve" Operator Place::Object(List::Clients), "Approve",
-        "Allows the client to use its mapped volumes.", [THE_CLIENT];
-    DisapproveClient "clients/disapprove" Operator Place::Object(List::Clients), "Revoke approval",
-        "The client loses access to all volumes at once, and its applications get IO errors.", [THE_CLIENT];
-    TransferLead "cluster/transfer" Operator Place::List(List::Members), "Transfer leadership",
+    ApproveClient "clients/approve" Operator FormLocation::Object(List::Clients), "Approve",
+        "Allows the client to use its mapped volumes.", [PAGE_CLIENT];
+    DisapproveClient "clients/disapprove" Operator FormLocation::Object(List::Clients), "Revoke approval",
+        "The client loses access to all volumes at once, and its applications get IO errors.", [PAGE_CLIENT];
+    TransferLeadership "cluster/transfer" Operator FormLocation::List(List::Members), "Transfer leadership",
         "Makes another MDM the leader. Management requests pause briefly; IO continues.",
-        [field("to", "New leader's MDM number; 0 picks the most up-to-date", Kind::Number)];
-    Acknowledge "alerts/acknowledge" Operator Place::Alert, "Acknowledge",
-        "Shows others that you are handling this alert.", [field("alert", "Alert", Kind::Object)];
-    Telling(TellingVerb::SetWebhook) "alerts/webhook" Admin Place::List(List::Alerts), "Send alerts to a webhook",
+        [field("to", "New leader's MDM number; 0 picks the most up-to-date", FieldKind::Number)];
+    Acknowledge "alerts/acknowledge" Operator FormLocation::Alert, "Acknowledge",
+        "Shows others that you are handling this alert.", [field("alert", "Alert", FieldKind::Object)];
+    Notifications(NotificationVerb::SetWebhook) "alerts/webhook" Admin FormLocation::List(List::Alerts), "Send alerts to a webhook",
         "Each alert is posted as JSON when it is raised and when it is resolved. An empty URL disables this.",
-        [field("url", "Address, https://…", Kind::Optional),
-         field("format", "Format: slack, google-chat, discord or json; detected from the URL if empty", Kind::Optional)];
-    Telling(TellingVerb::TestWebhook) "alerts/test" Admin Place::List(List::Alerts), "Test the webhook",
+        [field("url", "Address, https://…", FieldKind::Optional),
+         field("format", "Format: slack, google-chat, discord or json; detected from the URL if empty", FieldKind::Optional)];
+    Notifications(NotificationVerb::TestWebhook) "alerts/test" Admin FormLocation::List(List::Alerts), "Test the webhook",
         "Sends a test alert and shows the response.", [];
-    Telling(TellingVerb::SetEmail) "alerts/email" Admin Place::List(List::Alerts), "Send alerts by e-mail",
+    Notifications(NotificationVerb::SetEmail) "alerts/email" Admin FormLocation::List(List::Alerts), "Send alerts by e-mail",
         "Each alert is mailed when it is raised and when it is resolved. Clear all fields to disable this.",
-        [field("server", "Mail server, HOST:PORT", Kind::Optional), optional("encryption", "Encryption", ENCRYPTION),
-         field("from", "Sender address", Kind::Optional), field("to", "Recipients, separated by commas", Kind::Optional),
-         field("user", "SMTP user name, if required", Kind::Optional), field("password", "SMTP password; unchanged if empty", Kind::Secret),
-         field("ehlo_name", "EHLO name; empty uses this host's full name or its address", Kind::Optional)];
-    Telling(TellingVerb::TestEmail) "alerts/test-email" Admin Place::List(List::Alerts), "Test e-mail",
+        [field("server", "Mail server, HOST:PORT", FieldKind::Optional), optional("encryption", "Encryption", ENCRYPTION),
+         field("from", "Sender address", FieldKind::Optional), field("to", "Recipients, separated by commas", FieldKind::Optional),
+         field("user", "SMTP user name, if required", FieldKind::Optional), field("password", "SMTP password; unchanged if empty", FieldKind::Secret),
+         field("ehlo_name", "EHLO name; empty uses this host's full name or its address", FieldKind::Optional)];
+    Notifications(NotificationVerb::TestEmail) "alerts/test-email" Admin FormLocation::List(List::Alerts), "Test e-mail",
         "Sends a test message and shows the mail server's response.", [];
-    People(PeopleVerb::CreateUser) "users/create" Admin Place::List(List::Users), "Add a user",
+    Accounts(AccountVerb::CreateUser) "users/create" Admin FormLocation::List(List::Users), "Add a user",
         "The user logs in with this name and password.", [USER, PASSWORD, ROLE];
-    People(PeopleVerb::SetPassword) "users/set-password" Admin Place::List(List::Users), "Set a password",
+    Accounts(AccountVerb::SetPassword) "users/set-password" Admin FormLocation::List(List::Users), "Set a password",
         "Ends all of the user's sessions.", [USER, PASSWORD];
-    People(PeopleVerb::SetRole) "users/set-role" Admin Place::List(List::Users), "Set a role",
+    Accounts(AccountVerb::SetRole) "users/set-role" Admin FormLocation::List(List::Users), "Set a role",
         "Ends all of the user's sessions.", [USER, ROLE];
-    People(PeopleVerb::DisableUser) "users/disable" Admin Place::List(List::Users), "Disable",
+    Accounts(AccountVerb::DisableUser) "users/disable" Admin FormLocation::List(List::Users), "Disable",
         "The user cannot log in, and all sessions and keys stop working.", [USER];
-    People(PeopleVerb::EnableUser) "users/enable" Admin Place::List(List::Users), "Enable",
+    Accounts(AccountVerb::EnableUser) "users/enable" Admin FormLocation::List(List::Users), "Enable",
         "The user can log in again.", [USER];
-    People(PeopleVerb::DeleteUser) "users/delete" Admin Place::List(List::Users), "Delete",
+    Accounts(AccountVerb::DeleteUser) "users/delete" Admin FormLocation::List(List::Users), "Delete",
         "Deletes the user with their sessions and API keys.", [USER];
-    People(PeopleVerb::CreateKey) "keys/create" Admin Place::List(List::Keys), "Create an API key",
+    Accounts(AccountVerb::CreateKey) "keys/create" Admin FormLocation::List(List::Keys), "Create an API key",
         "A program that sends the key has the permissions of its role. The key is shown only once.",
-        [field("name", "Name", Kind::Text), ROLE, field("days", "Validity in days; 0 never expires", Kind::Number)];
-    People(PeopleVerb::DeleteKey) "keys/delete" Admin Place::List(List::Keys), "Delete a key",
-        "Programs that use the key lose access at once.", [field("name", "Name", Kind::Text)];
+        [field("name", "Name", FieldKind::Text), ROLE, field("days", "Validity in days; 0 never expires", FieldKind::Number)];
+    Accounts(AccountVerb::DeleteKey) "keys/delete" Admin FormLocation::List(List::Keys), "Delete a key",
+        "Programs that use the key lose access at once.", [field("name", "Name", FieldKind::Text)];
 }
 
 #[cfg(test)]
@@ -308,8 +308,8 @@ mod tests {
         paths.sort_unstable();
         paths.dedup();
         assert_eq!(paths.len(), ACTIONS.len());
-        for action in ACTIONS.iter().filter(|action| matches!(action.place, Place::Object(_))) {
-            assert_eq!(action.fields[0].kind, Kind::Object, "{}", action.path);
+        for action in ACTIONS.iter().filter(|action| matches!(action.location, FormLocation::Object(_))) {
+            assert_eq!(action.fields[0].kind, FieldKind::Object, "{}", action.path);
         }
     }
 }

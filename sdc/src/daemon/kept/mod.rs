@@ -38,7 +38,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use super::state::{LockId, State};
-use crate::engine::tokens::Issued;
+use crate::engine::tokens::VolumeToken;
 
 const MAGIC: [u8; 8] = *b"PFLEXKPT";
 const VERSION: u32 = 1;
@@ -46,15 +46,15 @@ const HEADER: usize = 20;
 const MAP: &str = "kept-map";
 const TOKENS: &str = "kept-tokens";
 /// Token lifetime (S21); older tokens are not used.
-const LIFE: Duration = Duration::from_secs(60);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 /// Between two writes of the files.
-const PAUSE: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why the cache cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unusable {
+pub(super) enum CacheError {
     #[error("there is no cache")]
-    Nothing,
+    Missing,
     #[error(transparent)]
     File(#[from] DurableError),
     #[error("{path} has mode {mode:o}, so other users may have read it")]
@@ -72,11 +72,11 @@ pub(super) enum Unusable {
     #[error("the cache has cluster generation {theirs}, but this client has seen generation {ours}")]
     OtherGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
     #[error("the cached map and tokens were written by different processes")]
-    Mixed,
+    MixedProcesses,
     #[error("the cached tokens have expired: the newest was requested {} ago", format_duration(*.0))]
     Expired(Duration),
     #[error("the client has restarted too often without reaching an MDM")]
-    TooOften,
+    BootNumbersExhausted,
 }
 
 /// Identifies the process that wrote the cache.
@@ -103,7 +103,7 @@ impl Owner {
 
 /// A cached token. Must never be logged.
 #[derive(Clone, Serialize, Deserialize)]
-struct KeptToken {
+struct CachedToken {
     volume: u64,
     token: Vec<u8>,
     key: [u8; KEY_SIZE],
@@ -114,7 +114,7 @@ struct KeptToken {
 #[derive(Serialize, Deserialize)]
 struct TokenFile {
     owner: Owner,
-    tokens: Vec<KeptToken>,
+    tokens: Vec<CachedToken>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -123,15 +123,15 @@ struct MapFile {
 }
 
 /// The loaded cache.
-pub(super) struct Kept {
+pub(super) struct OfflineCache {
     pub(super) owner: Owner,
     pub(super) map: ClusterMap,
-    tokens: Vec<KeptToken>,
+    tokens: Vec<CachedToken>,
 }
 
-impl Kept {
+impl OfflineCache {
     /// Loads the cache from the directory of `state` if it is usable at `now`; otherwise removes it.
-    pub(super) fn load(state: &State, now: MonotonicTime) -> Result<Self, Unusable> {
+    pub(super) fn load(state: &State, now: MonotonicTime) -> Result<Self, CacheError> {
         let loaded = Self::load_from(&state.dir(), state, now);
         if loaded.is_err() {
             remove(&state.dir());
@@ -139,41 +139,41 @@ impl Kept {
         loaded
     }
 
-    fn load_from(dir: &Path, state: &State, now: MonotonicTime) -> Result<Self, Unusable> {
-        let (MapFile { owner }, map) = read::<MapFile>(&dir.join(MAP))?;
-        let (TokenFile { owner: of_tokens, tokens }, _) = read::<TokenFile>(&dir.join(TOKENS))?;
+    fn load_from(dir: &Path, state: &State, now: MonotonicTime) -> Result<Self, CacheError> {
+        let (MapFile { owner }, map) = read_file::<MapFile>(&dir.join(MAP))?;
+        let (TokenFile { owner: of_tokens, tokens }, _) = read_file::<TokenFile>(&dir.join(TOKENS))?;
         if owner != of_tokens {
-            return Err(Unusable::Mixed);
+            return Err(CacheError::MixedProcesses);
         }
         if owner.boot_id.is_empty() || owner.boot_id != boot_id() {
-            return Err(Unusable::OtherBoot);
+            return Err(CacheError::OtherBoot);
         }
         if owner.lock != state.lock_id() {
-            return Err(Unusable::Copied);
+            return Err(CacheError::Copied);
         }
         if state.cluster() != Some(owner.cluster) {
-            return Err(Unusable::OtherCluster(owner.cluster));
+            return Err(CacheError::OtherCluster(owner.cluster));
         }
         if state.generation() != owner.generation {
-            return Err(Unusable::OtherGeneration { theirs: owner.generation, ours: state.generation() });
+            return Err(CacheError::OtherGeneration { theirs: owner.generation, ours: state.generation() });
         }
         if state.registrations() != owner.registration {
-            return Err(Unusable::TooOften);
+            return Err(CacheError::BootNumbersExhausted);
         }
-        let age = |token: &KeptToken| now.since(MonotonicTime::from_start(Duration::from_millis(token.asked_ms)));
-        let youngest = tokens.iter().map(age).min().ok_or(Unusable::Nothing)?;
-        if youngest >= LIFE {
-            return Err(Unusable::Expired(youngest));
+        let age = |token: &CachedToken| now.since(MonotonicTime::from_start(Duration::from_millis(token.asked_ms)));
+        let youngest = tokens.iter().map(age).min().ok_or(CacheError::Missing)?;
+        if youngest >= TOKEN_LIFETIME {
+            return Err(CacheError::Expired(youngest));
         }
-        let damaged = |what| Unusable::Damaged { path: dir.join(MAP), what };
+        let damaged = |what| CacheError::Damaged { path: dir.join(MAP), what };
         let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("the map cannot be decoded"))?;
         let map = ClusterMap::from_full(map).map_err(|_error| damaged("the map is invalid"))?;
-        let tokens = tokens.into_iter().filter(|token| age(token) < LIFE).collect();
+        let tokens = tokens.into_iter().filter(|token| age(token) < TOKEN_LIFETIME).collect();
         Ok(Self { owner, map, tokens })
     }
 
-    pub(super) fn tokens(&self) -> impl Iterator<Item = Issued> {
-        self.tokens.iter().map(|token| Issued {
+    pub(super) fn tokens(&self) -> impl Iterator<Item = VolumeToken> {
+        self.tokens.iter().map(|token| VolumeToken {
             volume: VolumeId(token.volume),
             signed: token.token.clone(),
             key: TokenKey::from_bytes(token.key),
@@ -189,30 +189,30 @@ pub(super) fn remove(dir: &Path) {
 }
 
 /// Writes the cache of a running process.
-pub(super) struct Keeping {
+pub(super) struct CacheWriter {
     dir: PathBuf,
     owner: Mutex<Owner>,
-    tokens: Mutex<HashMap<VolumeId, KeptToken>>,
+    tokens: Mutex<HashMap<VolumeId, CachedToken>>,
     changed: Notify,
 }
 
-impl std::fmt::Debug for Keeping {
+impl std::fmt::Debug for CacheWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Keeping").field("dir", &self.dir).field("owner", &self.owner).finish_non_exhaustive()
     }
 }
 
-impl Keeping {
+impl CacheWriter {
     /// Creates the writer, seeded with any previously cached tokens.
-    pub(super) fn new(dir: PathBuf, owner: Owner, kept: Option<&Kept>) -> Arc<Self> {
-        let tokens = kept.map(|kept| kept.tokens.clone()).unwrap_or_default();
+    pub(super) fn new(dir: PathBuf, owner: Owner, cache: Option<&OfflineCache>) -> Arc<Self> {
+        let tokens = cache.map(|cache| cache.tokens.clone()).unwrap_or_default();
         let tokens = Mutex::new(tokens.into_iter().map(|token| (VolumeId(token.volume), token)).collect());
         Arc::new(Self { dir, owner: Mutex::new(owner), tokens, changed: Notify::new() })
     }
 
     /// Records a new registration. A restart before this is written finds the old registration in the cache and waits
     /// for an MDM.
-    pub(super) fn registered(&self, state: &State) {
+    pub(super) fn record_registration(&self, state: &State) {
         let mut owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner);
         (owner.generation, owner.registration) = (state.generation(), state.registrations());
         drop(owner);
@@ -220,12 +220,12 @@ impl Keeping {
     }
 
     /// Caches tokens that were requested at `asked`.
-    pub(super) fn note(&self, issued: &[Issued], asked: MonotonicTime) {
+    pub(super) fn record_tokens(&self, issued: &[VolumeToken], asked: MonotonicTime) {
         let asked_ms = asked.since_boot().as_millis() as u64;
         let mut tokens = self.tokens();
-        for Issued { volume, signed, key } in issued {
+        for VolumeToken { volume, signed, key } in issued {
             let (token, key) = (signed.clone(), *key.as_bytes());
-            tokens.insert(*volume, KeptToken { volume: volume.0, token, key, asked_ms });
+            tokens.insert(*volume, CachedToken { volume: volume.0, token, key, asked_ms });
         }
         drop(tokens);
         self.changed.notify_one();
@@ -238,14 +238,14 @@ impl Keeping {
             loop {
                 let latest = watcher.borrow_and_update().clone();
                 (map, tokens) = {
-                    let keeping = Arc::clone(&self);
+                    let cache_writer = Arc::clone(&self);
                     let written = tokio::task::spawn_blocking(move || {
-                        keeping.write(latest.as_deref(), &mut map, &mut tokens);
+                        cache_writer.write(latest.as_deref(), &mut map, &mut tokens);
                         (map, tokens)
                     });
                     written.await.unwrap_or_default()
                 };
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
                 tokio::select! {
                     () = self.changed.notified() => {}
                     changed = watcher.changed() => if changed.is_err() { self.changed.notified().await },
@@ -272,8 +272,8 @@ impl Keeping {
             tokens.sort_by_key(|token| token.volume);
             tokens
         };
-        let map = file(&MapFile { owner: owner.clone() }, &map.kept_for(SdcId(owner.sdc)).encode_to_vec());
-        let tokens = file(&TokenFile { owner, tokens }, &[]);
+        let map = encode_file(&MapFile { owner: owner.clone() }, &map.subset_for(SdcId(owner.sdc)).encode_to_vec());
+        let tokens = encode_file(&TokenFile { owner, tokens }, &[]);
         for (name, content, last) in [(MAP, map, last_map), (TOKENS, tokens, last_tokens)] {
             if content == *last {
                 continue;
@@ -289,7 +289,7 @@ impl Keeping {
         }
     }
 
-    fn tokens(&self) -> MutexGuard<'_, HashMap<VolumeId, KeptToken>> {
+    fn tokens(&self) -> MutexGuard<'_, HashMap<VolumeId, CachedToken>> {
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -298,22 +298,22 @@ fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-fn file(json: &impl Serialize, rest: &[u8]) -> Vec<u8> {
+fn encode_file(json: &impl Serialize, rest: &[u8]) -> Vec<u8> {
     let json = serde_json::to_vec(json).expect("plain data serializes as JSON");
     let length = u32::try_from(json.len()).expect("the cache has a few kilobytes per volume").to_le_bytes();
     let crc = crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&length), &json), rest);
     [&MAGIC[..], &VERSION.to_le_bytes(), &crc.to_le_bytes(), &length, &json, rest].concat()
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<u8>), Unusable> {
+fn read_file<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<u8>), CacheError> {
     use std::os::unix::fs::PermissionsExt as _;
-    let mut content = durable::read_if_exists(path)?.ok_or(Unusable::Nothing)?;
+    let mut content = durable::read_if_exists(path)?.ok_or(CacheError::Missing)?;
     let path = || path.to_owned();
     let mode = std::fs::metadata(path()).map_or(0, |file| file.permissions().mode() & 0o777);
     if mode & 0o077 != 0 {
-        return Err(Unusable::Mode { path: path(), mode });
+        return Err(CacheError::Mode { path: path(), mode });
     }
-    let damaged = |what| Unusable::Damaged { path: path(), what };
+    let damaged = |what| CacheError::Damaged { path: path(), what };
     let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
     let (Some(version), Some(crc), Some(length)) = (word(8), word(12), word(16)) else {
         return Err(damaged("the file is too short"));
@@ -322,7 +322,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<u8>), Unusable> {
         return Err(damaged("wrong magic number"));
     }
     if version != VERSION {
-        return Err(Unusable::Newer { path: path(), found: version });
+        return Err(CacheError::Newer { path: path(), found: version });
     }
     if crc != crc32c::crc32c(&content[16..]) {
         return Err(damaged("checksum mismatch"));

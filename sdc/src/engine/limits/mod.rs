@@ -14,7 +14,7 @@ use pflex_common::map::Limits;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use self::queue::{Cost, Lane, Queue, QueueNumber};
+use self::queue::{Cost, Lane, Queue, QueuePosition};
 
 /// The rate limiter of one mapping.
 #[derive(Debug)]
@@ -24,8 +24,8 @@ pub struct Throttle {
     changed: Notify,
     started: Instant,
     runtime: tokio::runtime::Handle,
-    held_back: AtomicU64,
-    held_back_us: AtomicU64,
+    delayed: AtomicU64,
+    delayed_us: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -37,12 +37,12 @@ struct State {
 }
 
 /// Removes a request from the queue on drop, in case its future is cancelled.
-struct Place<'a> {
+struct QueueGuard<'a> {
     throttle: &'a Throttle,
-    ticket: QueueNumber,
+    ticket: QueuePosition,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         self.throttle.state().queue.cancel(self.ticket);
     }
@@ -57,8 +57,8 @@ impl Throttle {
             changed: Notify::new(),
             started: Instant::now(),
             runtime: tokio::runtime::Handle::current(),
-            held_back: AtomicU64::new(0),
-            held_back_us: AtomicU64::new(0),
+            delayed: AtomicU64::new(0),
+            delayed_us: AtomicU64::new(0),
         })
     }
 
@@ -83,53 +83,53 @@ impl Throttle {
         self.limited.load(Ordering::Acquire)
     }
 
-    /// Allocates a fair-queueing lane for a new connection. Release it with [`Self::leave`].
-    pub fn lane(&self) -> Lane {
+    /// Allocates a fair-queueing lane for a new connection. Release it with [`Self::close_lane`].
+    pub fn open_lane(&self) -> Lane {
         let mut state = self.state();
         state.next_lane += 1;
         Lane(state.next_lane)
     }
 
     /// Releases the lane of a closed connection.
-    pub fn leave(&self, lane: Lane) {
-        self.state().queue.leave(lane);
+    pub fn close_lane(&self, lane: Lane) {
+        self.state().queue.close_lane(lane);
     }
 
     /// Waits until the limits admit a request. Cancel-safe: a cancelled request consumes no budget.
-    pub async fn pass(self: &Arc<Self>, lane: Lane, cost: Cost) {
+    pub async fn admit(self: &Arc<Self>, lane: Lane, cost: Cost) {
         if !self.is_limited() {
             return;
         }
         let (place, passed) = {
             let mut state = self.state();
             let now = self.now();
-            if state.queue.pass(lane, cost, now) {
+            if state.queue.try_admit(lane, cost, now) {
                 return;
             }
             let (sender, passed) = oneshot::channel();
-            let ticket = state.queue.wait(lane, cost, sender);
+            let ticket = state.queue.enqueue(lane, cost, sender);
             if !state.pumping {
                 state.pumping = true;
                 self.runtime.spawn(Arc::clone(self).pump());
             }
-            (Place { throttle: self, ticket }, passed)
+            (QueueGuard { throttle: self, ticket }, passed)
         };
         let began = Instant::now();
-        self.held_back.fetch_add(1, Ordering::Relaxed);
+        self.delayed.fetch_add(1, Ordering::Relaxed);
         // The sender is dropped unsent only when `place` is dropped, so this cannot fail.
         let _ = passed.await;
         drop(place);
-        self.held_back_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+        self.delayed_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Returns the total number of requests that were delayed.
-    pub fn held_back(&self) -> u64 {
-        self.held_back.load(Ordering::Relaxed)
+    pub fn delayed(&self) -> u64 {
+        self.delayed.load(Ordering::Relaxed)
     }
 
     /// Returns the total delay of all requests. A queued request is added when it is admitted.
-    pub fn held_back_for(&self) -> Duration {
-        Duration::from_micros(self.held_back_us.load(Ordering::Relaxed))
+    pub fn total_delay(&self) -> Duration {
+        Duration::from_micros(self.delayed_us.load(Ordering::Relaxed))
     }
 
     /// Returns the number of queued requests.
@@ -143,7 +143,7 @@ impl Throttle {
             let next = {
                 let mut state = self.state();
                 let now = self.now();
-                while let Some(passed) = state.queue.due(now) {
+                while let Some(passed) = state.queue.pop_due(now) {
                     // Fails only if the request is being cancelled concurrently.
                     let _ = passed.send(());
                 }
@@ -180,7 +180,7 @@ mod tests {
     async fn passes(throttle: &Arc<Throttle>, lane: Lane, count: u32) -> Duration {
         let began = Instant::now();
         for _ in 0..count {
-            throttle.pass(lane, OPERATION).await;
+            throttle.admit(lane, OPERATION).await;
         }
         began.elapsed()
     }
@@ -188,22 +188,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_limit_holds_is_counted_and_changes_at_once() {
         let throttle = Throttle::new();
-        let lane = throttle.lane();
+        let lane = throttle.open_lane();
         assert_eq!(passes(&throttle, lane, 10_000).await, Duration::ZERO, "no limit");
         throttle.set(Limits { iops: 100, bandwidth: 0 });
         let took = passes(&throttle, lane, 300).await;
         assert!(took > Duration::from_millis(2_800) && took < Duration::from_millis(3_100), "{took:?}");
-        assert!(throttle.held_back() > 250 && throttle.held_back_for() <= took);
+        assert!(throttle.delayed() > 250 && throttle.total_delay() <= took);
         throttle.set(Limits { iops: 0, bandwidth: 4096 * 1_000 });
         let took = passes(&throttle, lane, 3_000).await;
         assert!(took > Duration::from_millis(2_800) && took < Duration::from_millis(3_200), "{took:?}");
 
         // A request that faces a long delay proceeds as soon as the limit is lifted.
         throttle.set(Limits { iops: 0, bandwidth: 1 });
-        throttle.pass(lane, OPERATION).await;
+        throttle.admit(lane, OPERATION).await;
         let waiting = tokio::spawn({
             let throttle = Arc::clone(&throttle);
-            async move { throttle.pass(lane, OPERATION).await }
+            async move { throttle.admit(lane, OPERATION).await }
         });
         while throttle.waiting() == 0 {
             tokio::task::yield_now().await;
@@ -214,13 +214,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_is_given_up_takes_nothing_from_others() {
+    async fn a_cancelled_request_consumes_no_budget() {
         let throttle = Throttle::new();
-        let (impatient, patient) = (throttle.lane(), throttle.lane());
+        let (impatient, patient) = (throttle.open_lane(), throttle.open_lane());
         throttle.set(Limits { iops: 10, bandwidth: 0 });
         passes(&throttle, patient, 5).await;
         for _ in 0..100 {
-            let passing = throttle.pass(impatient, OPERATION);
+            let passing = throttle.admit(impatient, OPERATION);
             let _ = tokio::time::timeout(Duration::from_millis(1), passing).await;
         }
         assert_eq!(throttle.waiting(), 0);

@@ -32,12 +32,12 @@ pub struct Lane(pub u64);
 
 /// The position of a queued request: its start tag, then its arrival number to break ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QueueNumber(Duration, u64);
+pub struct QueuePosition(Duration, u64);
 
 #[derive(Debug)]
-struct Waiting<T> {
+struct QueuedRequest<T> {
     cost: Cost,
-    whom: T,
+    waiter: T,
 }
 
 /// The token bucket of one limit.
@@ -50,7 +50,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    fn takes(&self, amount: u64) -> Duration {
+    fn time_for(&self, amount: u64) -> Duration {
         match self.rate {
             0 => Duration::ZERO,
             rate => {
@@ -60,9 +60,9 @@ impl Bucket {
         }
     }
 
-    fn take(&mut self, amount: u64, now: Duration) {
+    fn charge(&mut self, amount: u64, now: Duration) {
         let from = self.free_at.max(now.saturating_sub(BURST));
-        self.free_at = from.saturating_add(self.takes(amount));
+        self.free_at = from.saturating_add(self.time_for(amount));
     }
 
     /// Changes the rate. Outstanding debt is kept, and paid off at the new rate.
@@ -83,7 +83,7 @@ impl Bucket {
 pub struct Queue<T> {
     operations: Bucket,
     bytes: Bucket,
-    waiting: BTreeMap<QueueNumber, Waiting<T>>,
+    waiting: BTreeMap<QueuePosition, QueuedRequest<T>>,
     /// The start tag for each lane's next request. A value below `clock` counts as `clock`.
     lanes: HashMap<Lane, Duration>,
     /// Virtual time: the tag of the last admitted request.
@@ -117,32 +117,32 @@ impl<T> Queue<T> {
     }
 
     /// Admits and charges a request if no bucket is in debt and the queue is empty. Returns whether it was admitted.
-    pub fn pass(&mut self, lane: Lane, cost: Cost, now: Duration) -> bool {
+    pub fn try_admit(&mut self, lane: Lane, cost: Cost, now: Duration) -> bool {
         let passes = self.waiting.is_empty() && self.free_at() <= now;
         if passes {
             self.clock = self.tag(lane, cost);
-            self.take(cost, now);
+            self.charge(cost, now);
         }
         passes
     }
 
-    /// Queues a request. [`Self::due`] returns `waiter` when the request is admitted.
-    pub fn wait(&mut self, lane: Lane, cost: Cost, whom: T) -> QueueNumber {
+    /// Queues a request. [`Self::pop_due`] returns `waiter` when the request is admitted.
+    pub fn enqueue(&mut self, lane: Lane, cost: Cost, waiter: T) -> QueuePosition {
         self.next += 1;
-        let ticket = QueueNumber(self.tag(lane, cost), self.next);
-        self.waiting.insert(ticket, Waiting { cost, whom });
+        let ticket = QueuePosition(self.tag(lane, cost), self.next);
+        self.waiting.insert(ticket, QueuedRequest { cost, waiter });
         ticket
     }
 
     /// Admits and returns the next queued request, if the limits allow it at `now`.
-    pub fn due(&mut self, now: Duration) -> Option<T> {
+    pub fn pop_due(&mut self, now: Duration) -> Option<T> {
         if self.free_at() > now {
             return None;
         }
-        let (QueueNumber(tag, _), Waiting { cost, whom }) = self.waiting.pop_first()?;
+        let (QueuePosition(tag, _), QueuedRequest { cost, waiter }) = self.waiting.pop_first()?;
         self.clock = tag;
-        self.take(cost, now);
-        Some(whom)
+        self.charge(cost, now);
+        Some(waiter)
     }
 
     /// Returns when the next queued request can be admitted, or `None` if the queue is empty.
@@ -151,12 +151,12 @@ impl<T> Queue<T> {
     }
 
     /// Removes a request if it is still queued.
-    pub fn cancel(&mut self, ticket: QueueNumber) {
+    pub fn cancel(&mut self, ticket: QueuePosition) {
         self.waiting.remove(&ticket);
     }
 
     /// Drops the state of a lane.
-    pub fn leave(&mut self, lane: Lane) {
+    pub fn close_lane(&mut self, lane: Lane) {
         self.lanes.remove(&lane);
     }
 
@@ -174,14 +174,14 @@ impl<T> Queue<T> {
         self.operations.free_at.max(self.bytes.free_at)
     }
 
-    fn take(&mut self, cost: Cost, now: Duration) {
-        self.operations.take(cost.operations, now);
-        self.bytes.take(cost.bytes, now);
+    fn charge(&mut self, cost: Cost, now: Duration) {
+        self.operations.charge(cost.operations, now);
+        self.bytes.charge(cost.bytes, now);
     }
 
     /// Returns the start tag for a lane's next request, and advances the lane by the request's cost.
     fn tag(&mut self, lane: Lane, cost: Cost) -> Duration {
-        let takes = self.operations.takes(cost.operations).max(self.bytes.takes(cost.bytes));
+        let takes = self.operations.time_for(cost.operations).max(self.bytes.time_for(cost.bytes));
         let next = self.lanes.entry(lane).or_default();
         let tag = self.clock.max(*next);
         *next = tag.saturating_add(takes);
@@ -203,7 +203,7 @@ mod tests {
         queue
     }
 
-    fn of(bytes: u64) -> Cost {
+    fn cost_of(bytes: u64) -> Cost {
         Cost { operations: 1, bytes }
     }
 
@@ -212,28 +212,28 @@ mod tests {
         let mut given = vec![0; sizes.len()];
         for (lane, size) in sizes.iter().enumerate() {
             for _ in 0..depths[lane % depths.len()] {
-                queue.wait(Lane(lane as u64), of(*size), lane);
+                queue.enqueue(Lane(lane as u64), cost_of(*size), lane);
             }
         }
         for _ in 0..passes {
             let now = queue.next_at().unwrap();
-            let lane = queue.due(now).unwrap();
+            let lane = queue.pop_due(now).unwrap();
             given[lane] += sizes[lane];
-            queue.wait(Lane(lane as u64), of(sizes[lane]), lane);
+            queue.enqueue(Lane(lane as u64), cost_of(sizes[lane]), lane);
         }
         given
     }
 
     #[test]
-    fn lanes_of_a_limit_of_bytes_get_the_same_bytes_whatever_they_ask_for() {
+    fn lanes_share_a_bandwidth_limit_equally_at_any_request_size() {
         let sizes: Vec<_> = (0..64).map(|lane| [4 * KIB, 64 * KIB, 1024 * KIB][lane % 3]).collect();
         let given = shares(&mut limited(0, 100 << 20), &sizes, &[1, 64, 8, 2], 200_000);
-        let (least, most) = (given.iter().min().unwrap(), given.iter().max().unwrap());
-        assert!((*most as f64 / *least as f64) < 1.02, "{least} to {most}");
+        let (least, max) = (given.iter().min().unwrap(), given.iter().max().unwrap());
+        assert!((*max as f64 / *least as f64) < 1.02, "{least} to {max}");
     }
 
     #[test]
-    fn lanes_of_a_limit_of_operations_get_the_same_number_of_them() {
+    fn lanes_share_an_iops_limit_equally() {
         let sizes: Vec<_> = (0..64).map(|lane| [4 * KIB, 1024 * KIB][lane % 2]).collect();
         let given = shares(&mut limited(1_000, 0), &sizes, &[32, 1], 64_000);
         let operations: Vec<_> = given.iter().zip(&sizes).map(|(given, size)| given / size).collect();
@@ -241,40 +241,42 @@ mod tests {
     }
 
     #[test]
-    fn who_was_idle_is_neither_behind_nor_ahead() {
+    fn an_idle_lane_is_neither_behind_nor_ahead() {
         let mut queue = limited(1_000, 0);
         shares(&mut queue, &[KIB], &[4], 10_000);
-        queue.wait(Lane(7), of(KIB), 7);
-        let passed: Vec<_> = (0..2).map(|_| queue.due(queue.next_at().unwrap()).unwrap()).collect();
+        queue.enqueue(Lane(7), cost_of(KIB), 7);
+        let passed: Vec<_> = (0..2).map(|_| queue.pop_due(queue.next_at().unwrap()).unwrap()).collect();
         assert!(passed.contains(&7), "its turn comes at once: {passed:?}");
         for _ in 0..100 {
-            queue.wait(Lane(7), of(KIB), 7);
-            queue.wait(Lane(0), of(KIB), 0);
+            queue.enqueue(Lane(7), cost_of(KIB), 7);
+            queue.enqueue(Lane(0), cost_of(KIB), 0);
         }
-        let sevens = (0..100).filter(|_| queue.due(queue.next_at().unwrap()) == Some(7)).count();
+        let sevens = (0..100).filter(|_| queue.pop_due(queue.next_at().unwrap()) == Some(7)).count();
         assert!((45..=55).contains(&sevens), "and it does not make up for the past: {sevens} of 100");
     }
 
     #[test]
-    fn requests_of_a_lane_keep_their_order_and_those_given_up_are_gone() {
+    fn a_lane_keeps_its_order_and_drops_cancelled_requests() {
         let mut queue = limited(10, 0);
-        let tickets: Vec<_> = (0..5).map(|nth| queue.wait(Lane(1), of(0), nth)).collect();
+        let tickets: Vec<_> = (0..5).map(|nth| queue.enqueue(Lane(1), cost_of(0), nth)).collect();
         queue.cancel(tickets[2]);
-        let passed: Vec<_> = std::iter::from_fn(|| queue.due(queue.next_at()?)).collect();
+        let passed: Vec<_> = std::iter::from_fn(|| queue.pop_due(queue.next_at()?)).collect();
         assert_eq!(passed, [0, 1, 3, 4]);
         queue.cancel(tickets[0]);
         assert!(queue.is_empty() && queue.next_at().is_none());
     }
 
     #[test]
-    fn what_is_owed_is_paid_at_the_new_rate() {
+    fn debt_is_paid_off_at_the_new_rate() {
         let mut queue = limited(0, 1_000);
-        assert!(queue.pass(Lane(1), of(100_000), Duration::from_secs(1)), "a request of any size passes");
-        assert!(!queue.pass(Lane(1), of(1), Duration::from_secs(90)));
+        assert!(queue.try_admit(Lane(1), cost_of(100_000), Duration::from_secs(1)), "a request of any size passes");
+        assert!(!queue.try_admit(Lane(1), cost_of(1), Duration::from_secs(90)));
         queue.set(Limits { iops: 0, bandwidth: 100_000 }, Duration::from_secs(1));
-        assert!(queue.pass(Lane(1), of(1), Duration::from_secs(2)));
+        assert!(queue.try_admit(Lane(1), cost_of(1), Duration::from_secs(2)));
         queue.set(Limits::default(), Duration::from_secs(2));
-        assert!(queue.pass(Lane(1), of(u64::MAX), Duration::from_secs(2)) && queue.limits() == Limits::default());
+        assert!(
+            queue.try_admit(Lane(1), cost_of(u64::MAX), Duration::from_secs(2)) && queue.limits() == Limits::default()
+        );
     }
 
     proptest! {
@@ -295,15 +297,15 @@ mod tests {
                 let until = now + Duration::from_millis(pause_ms);
                 while let Some(at) = queue.next_at().filter(|at| *at <= until) {
                     now = now.max(at);
-                    let nth = queue.due(now).unwrap();
+                    let nth = queue.pop_due(now).unwrap();
                     passed.push((now, costs[nth]));
                 }
                 now = until;
-                costs.push(of(bytes));
-                if queue.pass(Lane(lane), of(bytes), now) {
-                    passed.push((now, of(bytes)));
+                costs.push(cost_of(bytes));
+                if queue.try_admit(Lane(lane), cost_of(bytes), now) {
+                    passed.push((now, cost_of(bytes)));
                 } else {
-                    queue.wait(Lane(lane), of(bytes), costs.len() - 1);
+                    queue.enqueue(Lane(lane), cost_of(bytes), costs.len() - 1);
                 }
             }
             for (from, (began, _)) in passed.iter().enumerate() {

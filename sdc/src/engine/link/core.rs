@@ -29,18 +29,18 @@ use tracing::debug;
 
 use super::super::Generations;
 use super::super::routes::Routes;
-use super::{Answer, AttemptError, Operation, Submission};
+use super::{AttemptError, DeviceReply, Operation, Submission};
 use crate::buffers::Output;
 
 /// Delay before retrying a token renewal that was temporarily refused. Devices reach a new MDM leader within a few
 /// seconds, and the old token is valid for another 45 s.
-const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
-const OVERDUE: Duration = Duration::from_secs(1);
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// A request that was sent and awaits its reply.
 #[derive(Debug)]
-struct Sent {
+struct SentRequest {
     submission: Submission,
     session: SessionId,
     at: Instant,
@@ -48,7 +48,7 @@ struct Sent {
 
 /// An `OpenSession` request in flight, which opens or renews a session.
 #[derive(Debug)]
-struct Opening {
+struct PendingOpen {
     request_id: u64,
     at: Instant,
     generation: Generation,
@@ -60,7 +60,7 @@ struct Opening {
 
 /// A session that is open.
 #[derive(Debug)]
-struct Opened {
+struct ActiveSession {
     id: SessionId,
     generation: Generation,
     key: SessionKey,
@@ -71,8 +71,8 @@ struct Opened {
 /// The session state of one volume, created by its first request.
 #[derive(Debug, Default)]
 struct Session {
-    opened: Option<Opened>,
-    opening: Option<Opening>,
+    opened: Option<ActiveSession>,
+    opening: Option<PendingOpen>,
     /// Requests that wait for `opening` to complete.
     waiting: Vec<Submission>,
     /// The earliest time to retry a renewal that the device temporarily refused.
@@ -99,30 +99,30 @@ pub(super) enum ConnectionFault {
     Unexpected(FrameKind),
     /// A session was not opened in time.
     #[error("the device did not open a session in time")]
-    Silent,
+    OpenTimeout,
 }
 
 /// The sessions and outstanding requests of one connection.
 #[derive(Debug)]
-pub(super) struct Core {
+pub(super) struct LinkState {
     device: DeviceId,
     /// Whether the negotiated protocol version supports trace contexts.
-    takes_traces: bool,
+    supports_traces: bool,
     /// Whether the negotiated protocol version supports `ZerosRequest`.
-    tells_zeros: bool,
+    supports_zeros: bool,
     /// Whether the negotiated protocol version supports `ChangesRequest`.
-    tells_changes: bool,
+    supports_changes: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
     next_request_id: u64,
-    sent: HashMap<u64, Sent>,
+    sent: HashMap<u64, SentRequest>,
     sessions: HashMap<VolumeId, Session>,
     scratch: Vec<u8>,
     /// Encoded frames that have not been written to the socket yet.
     pub(super) output: Output,
 }
 
-impl Core {
+impl LinkState {
     /// Creates the state for a connection that negotiated protocol `version`.
     pub(super) fn new(
         device: DeviceId,
@@ -132,9 +132,9 @@ impl Core {
     ) -> Self {
         Self {
             device,
-            takes_traces: version >= TRACES_SINCE,
-            tells_zeros: version >= ZEROS_SINCE,
-            tells_changes: version >= CHANGES_SINCE,
+            supports_traces: version >= TRACES_SINCE,
+            supports_zeros: version >= ZEROS_SINCE,
+            supports_changes: version >= CHANGES_SINCE,
             generations,
             request_timeout,
             next_request_id: 1,
@@ -186,7 +186,7 @@ impl Core {
         let generation = renews.map_or_else(|| self.generations.next(), |(_, generation)| generation);
         let (key, token_version) = (token.key.clone(), token.version);
         session.opening =
-            Some(Opening { request_id, at: now, generation, renews: renews.is_some(), key, token_version });
+            Some(PendingOpen { request_id, at: now, generation, renews: renews.is_some(), key, token_version });
         let message =
             OpenSession { volume, generation, token: token.signed.clone(), renews: renews.map(|(session, _)| session) };
         self.scratch.clear();
@@ -197,7 +197,7 @@ impl Core {
     /// Drops a volume's session and fails its queued requests with `error`. The next request opens a new session.
     fn abandon(&mut self, volume: VolumeId, error: &AttemptError) {
         if let Some(session) = self.sessions.remove(&volume) {
-            session.waiting.into_iter().for_each(|submission| submission.answer(Err(error.clone())));
+            session.waiting.into_iter().for_each(|submission| submission.complete(Err(error.clone())));
         }
     }
 
@@ -211,7 +211,7 @@ impl Core {
             return self.abandon(volume, &AttemptError::Refused(refusal));
         }
         debug!(%volume, why = refusal.why, "the newer token cannot be used yet");
-        (session.opening, session.renew_after) = (None, Some(now + RENEWAL_PAUSE));
+        (session.opening, session.renew_after) = (None, Some(now + RENEWAL_RETRY_DELAY));
         for submission in std::mem::take(&mut session.waiting) {
             self.send(submission, now);
         }
@@ -243,28 +243,36 @@ impl Core {
         let request_id = self.next_request_id;
         self.next_request_id += 1;
         self.scratch.clear();
-        let (key, own_token) = (&opened.key, &request.own_token);
-        let trace = submission.trace.filter(|_| self.takes_traces).map(Context::to_bytes);
+        let (key, operation_token) = (&opened.key, &request.operation_token);
+        let trace = submission.trace.filter(|_| self.supports_traces).map(Context::to_bytes);
         let from = (request_id, trace);
         match &request.operation {
             Operation::Read => {
                 let kinds = (FrameKind::Read, FrameKind::ReadWithToken);
-                sealed(&mut self.scratch, kinds, from, 0, key, ReadRequest { io }, own_token);
+                encode_with_mac(&mut self.scratch, kinds, from, 0, key, ReadRequest { io }, operation_token);
                 self.output.put(&self.scratch);
             }
             Operation::Allocation => {
                 let kinds = (FrameKind::Allocation, FrameKind::AllocationWithToken);
-                sealed(&mut self.scratch, kinds, from, 0, key, AllocationRequest { io }, own_token);
+                encode_with_mac(&mut self.scratch, kinds, from, 0, key, AllocationRequest { io }, operation_token);
                 self.output.put(&self.scratch);
             }
-            Operation::Changes(_) if !self.tells_changes => {
+            Operation::Changes(_) if !self.supports_changes => {
                 let why = "the server runs a release without snapshots; upgrade it".to_owned();
                 let refusal = Refusal { code: RefusalCode::BadRequest, config: None, why };
-                return submission.answer(Err(AttemptError::Refused(refusal)));
+                return submission.complete(Err(AttemptError::Refused(refusal)));
             }
             Operation::Changes(since) => {
                 let kinds = (FrameKind::Changes, FrameKind::ChangesWithToken);
-                sealed(&mut self.scratch, kinds, from, 0, key, ChangesRequest { io, since: *since }, own_token);
+                encode_with_mac(
+                    &mut self.scratch,
+                    kinds,
+                    from,
+                    0,
+                    key,
+                    ChangesRequest { io, since: *since },
+                    operation_token,
+                );
                 self.output.put(&self.scratch);
             }
             Operation::Write(write) => {
@@ -277,28 +285,28 @@ impl Core {
                     checksums: write.checksums.clone(),
                 };
                 let kinds = (FrameKind::Write, FrameKind::WriteWithToken);
-                sealed(&mut self.scratch, kinds, from, write.data.len() as u32, key, message, own_token);
+                encode_with_mac(&mut self.scratch, kinds, from, write.data.len() as u32, key, message, operation_token);
                 self.output.put(&self.scratch);
                 self.output.put_bytes(write.data.clone());
             }
             Operation::Flush(volatility) => {
                 let message = FlushRequest { io, volatility: *volatility };
-                let seal = |header: &_, out: &mut Vec<u8>| key.seal(header, &message, out);
+                let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &message, out);
                 encode_traced_frame(FrameKind::Flush, request_id, trace, 0, &mut self.scratch, seal);
                 self.output.put(&self.scratch);
             }
-            Operation::Zeros(_) if !self.tells_zeros => {
-                return submission.answer(Ok(Answer::Zeros(ZerosReply::default())));
+            Operation::Zeros(_) if !self.supports_zeros => {
+                return submission.complete(Ok(DeviceReply::Zeros(ZerosReply::default())));
             }
             Operation::Zeros(chunks) => {
                 let message = ZerosRequest { io, chunks: *chunks };
-                let seal = |header: &_, out: &mut Vec<u8>| key.seal(header, &message, out);
+                let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &message, out);
                 encode_traced_frame(FrameKind::Zeros, request_id, trace, 0, &mut self.scratch, seal);
                 self.output.put(&self.scratch);
             }
-            Operation::Fence => return submission.answer(Ok(Answer::Done)),
+            Operation::Fence => return submission.complete(Ok(DeviceReply::Done)),
         }
-        self.sent.insert(request_id, Sent { submission, session, at: now });
+        self.sent.insert(request_id, SentRequest { submission, session, at: now });
     }
 
     /// Processes all complete frames in `input`. Returns how many bytes `input` must hold for the next call to
@@ -316,11 +324,11 @@ impl Core {
             }
             let mut frame = input.split_to(whole).freeze();
             let payload = frame.split_off(HEADER_SIZE + header.body_len as usize);
-            self.frame(&header, &frame[HEADER_SIZE..], payload, now)?;
+            self.handle_frame(&header, &frame[HEADER_SIZE..], payload, now)?;
         }
     }
 
-    fn frame(
+    fn handle_frame(
         &mut self,
         header: &FrameHeader,
         body: &[u8],
@@ -342,12 +350,12 @@ impl Core {
             }
             FrameKind::ReadReply => {
                 let ReadReply { hole, checksums } = header.decode(body)?;
-                Ok(Answer::Read((!hole).then_some((checksums, payload))))
+                Ok(DeviceReply::Read((!hole).then_some((checksums, payload))))
             }
-            FrameKind::AllocationReply => Ok(Answer::Allocation(header.decode::<AllocationReply>(body)?)),
-            FrameKind::ZerosReply => Ok(Answer::Zeros(header.decode::<ZerosReply>(body)?)),
-            FrameKind::WriteReply => Ok(Answer::Written(header.decode::<WriteReply>(body)?.volatility)),
-            FrameKind::FlushReply => Ok(Answer::Flushed(header.decode::<FlushReply>(body)?.volatility)),
+            FrameKind::AllocationReply => Ok(DeviceReply::Allocation(header.decode::<AllocationReply>(body)?)),
+            FrameKind::ZerosReply => Ok(DeviceReply::Zeros(header.decode::<ZerosReply>(body)?)),
+            FrameKind::WriteReply => Ok(DeviceReply::Written(header.decode::<WriteReply>(body)?.volatility)),
+            FrameKind::FlushReply => Ok(DeviceReply::Flushed(header.decode::<FlushReply>(body)?.volatility)),
             FrameKind::Hello
             | FrameKind::HelloReply
             | FrameKind::OpenSession
@@ -366,20 +374,20 @@ impl Core {
             | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
         };
         // A late reply to a retired request matches no entry and is ignored: the retry gets its own reply.
-        if let Some(Sent { submission, session, .. }) = self.sent.remove(&header.request_id) {
+        if let Some(SentRequest { submission, session, .. }) = self.sent.remove(&header.request_id) {
             if let Err(AttemptError::Refused(refusal)) = &outcome {
                 self.after_refusal(submission.request.auth.volume(), session, refusal.code);
             }
             let fits = match (&submission.request.operation, &outcome) {
                 (_, Err(_))
-                | (Operation::Read, Ok(Answer::Read(_)))
-                | (Operation::Allocation | Operation::Changes(_), Ok(Answer::Allocation(_)))
-                | (Operation::Zeros(_), Ok(Answer::Zeros(_)))
-                | (Operation::Write(_), Ok(Answer::Written(_)))
-                | (Operation::Flush(_), Ok(Answer::Flushed(_))) => true,
+                | (Operation::Read, Ok(DeviceReply::Read(_)))
+                | (Operation::Allocation | Operation::Changes(_), Ok(DeviceReply::Allocation(_)))
+                | (Operation::Zeros(_), Ok(DeviceReply::Zeros(_)))
+                | (Operation::Write(_), Ok(DeviceReply::Written(_)))
+                | (Operation::Flush(_), Ok(DeviceReply::Flushed(_))) => true,
                 (_, Ok(_)) => false,
             };
-            submission.answer(if fits { outcome } else { Err(AttemptError::BadReply("wrong message type")) });
+            submission.complete(if fits { outcome } else { Err(AttemptError::BadReply("wrong message type")) });
         }
         Ok(())
     }
@@ -415,7 +423,7 @@ impl Core {
         let opening = session.opening.take().expect("just found");
         let sequence =
             session.opened.as_ref().filter(|opened| opened.id == message.session).map_or(0, |opened| opened.sequence);
-        session.opened = Some(Opened {
+        session.opened = Some(ActiveSession {
             id: message.session,
             generation: opening.generation,
             key: opening.key.session_key(&message.nonce, &opening.generation, self.device),
@@ -436,8 +444,8 @@ impl Core {
     /// Fails all of a volume's sent requests with an unknown outcome. Callers retry them with the same operation id.
     fn retire(&mut self, volume: VolumeId) {
         let retired = self.sent.extract_if(|_, sent| sent.submission.request.auth.volume() == volume);
-        for (_, Sent { submission, .. }) in retired {
-            submission.answer(Err(AttemptError::Retired));
+        for (_, SentRequest { submission, .. }) in retired {
+            submission.complete(Err(AttemptError::Retired));
         }
     }
 
@@ -453,7 +461,7 @@ impl Core {
         let opening =
             self.sessions.iter().filter_map(|(volume, session)| Some((session.opening.as_ref()?.at, *volume)));
         let (times, mut volumes): (Vec<_>, Vec<_>) =
-            sent.chain(opening).filter(|(at, _)| now.duration_since(*at) >= OVERDUE).unzip();
+            sent.chain(opening).filter(|(at, _)| now.duration_since(*at) >= OVERDUE_AFTER).unzip();
         volumes.sort_unstable();
         volumes.dedup();
         Some((times.into_iter().min()?, volumes))
@@ -466,7 +474,7 @@ impl Core {
     pub(super) fn tick(&mut self, now: Instant) -> Result<(), ConnectionFault> {
         let late = |at: Instant| now.duration_since(at) >= self.request_timeout;
         if self.sessions.values().filter_map(|session| session.opening.as_ref()).any(|opening| late(opening.at)) {
-            return Err(ConnectionFault::Silent);
+            return Err(ConnectionFault::OpenTimeout);
         }
         let mut volumes: Vec<_> =
             self.sent.values().filter(|sent| late(sent.at)).map(|sent| sent.submission.request.auth.volume()).collect();
@@ -489,39 +497,39 @@ impl Core {
             self.sent.extract_if(|_, sent| moved(&sent.submission)).map(|(_, sent)| sent.submission).collect();
         let waiting = self.sessions.values_mut().flat_map(|session| session.waiting.extract_if(.., |one| moved(one)));
         let gone: Vec<_> = waiting.chain(gone).collect();
-        gone.into_iter().for_each(|submission| submission.answer(Err(AttemptError::Moved)));
+        gone.into_iter().for_each(|submission| submission.complete(Err(AttemptError::PrimaryMoved)));
     }
 
-    /// Fails all requests of a closed connection: sent ones as `Lost`, queued ones as `Unreachable`.
-    pub(super) fn end(self, why: &str) {
+    /// Fails all requests of a closed connection: sent ones as `ConnectionLost`, queued ones as `Unreachable`.
+    pub(super) fn fail_all(self, why: &str) {
         for sent in self.sent.into_values() {
-            sent.submission.answer(Err(AttemptError::Lost));
+            sent.submission.complete(Err(AttemptError::ConnectionLost));
         }
         for session in self.sessions.into_values() {
             let unsent = AttemptError::Unreachable(why.to_owned());
-            session.waiting.into_iter().for_each(|submission| submission.answer(Err(unsent.clone())));
+            session.waiting.into_iter().for_each(|submission| submission.complete(Err(unsent.clone())));
         }
     }
 }
 
 /// Appends a request's frame with its MAC. Uses the frame kind `with_token` if there is a per-io token.
-fn sealed(
+fn encode_with_mac(
     out: &mut Vec<u8>,
     (bare, with_token): (FrameKind, FrameKind),
     (request_id, trace): (u64, Option<TraceBytes>),
     payload_len: u32,
     key: &SessionKey,
     request: impl Wire,
-    own_token: &Option<Vec<u8>>,
+    operation_token: &Option<Vec<u8>>,
 ) {
-    match own_token {
+    match operation_token {
         None => {
-            let seal = |header: &_, out: &mut Vec<u8>| key.seal(header, &request, out);
+            let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &request, out);
             encode_traced_frame(bare, request_id, trace, payload_len, out, seal);
         }
         Some(token) => {
             let message = WithToken { token: token.clone(), request };
-            let seal = |header: &_, out: &mut Vec<u8>| key.seal(header, &message, out);
+            let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &message, out);
             encode_traced_frame(with_token, request_id, trace, payload_len, out, seal);
         }
     }

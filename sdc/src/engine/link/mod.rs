@@ -10,7 +10,7 @@ mod task;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_common::telemetry::trace::{Context, Kind, Started};
+use pflex_common::telemetry::trace::{ActiveSpan, Context, Kind};
 use pflex_proto::data::{AllocationReply, Checksums, Refusal, WriteKind, ZerosReply};
 use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
 use tokio::sync::{mpsc, oneshot};
@@ -18,11 +18,11 @@ use tokio::sync::{mpsc, oneshot};
 use super::plan::Part;
 use super::routes::Routes;
 use super::tokens::VolumeAuth;
-use super::waits::Waits;
-use super::{Generations, Patience};
+use super::waits::IoStalls;
+use super::{Generations, IoTimeouts};
 
 /// Capacity of the channel to the link's task. The task drains it at every wake-up, so this only bounds a burst.
-const WAITING_REQUESTS: usize = 1024;
+const CHANNEL_CAPACITY: usize = 1024;
 
 /// The identities sent in `Hello`, the first frame of every connection.
 #[derive(Clone, Copy, Debug)]
@@ -85,12 +85,12 @@ pub struct Request {
     /// The operation to perform.
     pub operation: Operation,
     /// In per-io mode, the single-use token for this attempt (S21).
-    pub own_token: Option<Vec<u8>>,
+    pub operation_token: Option<Vec<u8>>,
 }
 
 /// The result of a successful request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum DeviceReply {
     /// The data read and its checksums, or `None` for a hole.
     Read(Option<(Checksums, Bytes)>),
     /// Which blocks hold data.
@@ -113,13 +113,13 @@ pub enum AttemptError {
     Unreachable(String),
     /// The connection broke after sending.
     #[error("the connection to the primary was lost")]
-    Lost,
+    ConnectionLost,
     /// The request timed out, or a newer session superseded the one that it was sent in.
     #[error("the primary did not answer in time")]
     Retired,
     /// The placement group's primary has changed.
     #[error("the primary moved")]
-    Moved,
+    PrimaryMoved,
     /// The volume has no token with which to open a session.
     #[error("the client has no IO token for the volume")]
     NoToken,
@@ -138,7 +138,7 @@ impl AttemptError {
     /// Whether the request may have executed, or may still execute, despite the error.
     pub fn may_have_run(&self) -> bool {
         match self {
-            Self::Lost | Self::Retired | Self::Moved | Self::BadReply(_) => true,
+            Self::ConnectionLost | Self::Retired | Self::PrimaryMoved | Self::BadReply(_) => true,
             Self::Unreachable(_) | Self::NoToken | Self::NoOperationToken(_) => false,
             Self::Refused(refusal) => refusal.code.may_have_run(),
         }
@@ -151,12 +151,12 @@ struct Submission {
     request: Request,
     /// The trace context of this attempt.
     trace: Option<Context>,
-    outcome: oneshot::Sender<Result<Answer, AttemptError>>,
+    outcome: oneshot::Sender<Result<DeviceReply, AttemptError>>,
 }
 
 impl Submission {
-    fn answer(self, outcome: Result<Answer, AttemptError>) {
-        // The caller may have been cancelled; `PartOfWrite` then fences the abandoned write when it is dropped.
+    fn complete(self, outcome: Result<DeviceReply, AttemptError>) {
+        // The caller may have been cancelled; `WritePart` then fences the abandoned write when it is dropped.
         let _ = self.outcome.send(outcome);
     }
 }
@@ -175,12 +175,12 @@ impl Link {
     pub fn start(
         runtime: &tokio::runtime::Handle,
         greeting: Greeting,
-        patience: Patience,
+        timeouts: IoTimeouts,
         routes: Arc<Routes>,
-        (generations, waits): (Arc<Generations>, Arc<Waits>),
+        (generations, waits): (Arc<Generations>, Arc<IoStalls>),
     ) -> Self {
-        let (device, (submissions, receiver)) = (greeting.device, mpsc::channel(WAITING_REQUESTS));
-        runtime.spawn(task::run(receiver, greeting, patience, routes, (generations, waits)));
+        let (device, (submissions, receiver)) = (greeting.device, mpsc::channel(CHANNEL_CAPACITY));
+        runtime.spawn(task::run(receiver, greeting, timeouts, routes, (generations, waits)));
         Self { device, submissions }
     }
 
@@ -188,10 +188,10 @@ impl Link {
     ///
     /// # Errors
     /// See [`AttemptError`]; the engine's timeouts bound the wait. Dropping the future does not cancel a sent request.
-    pub async fn send(&self, request: Request) -> Result<Answer, AttemptError> {
-        let span = Context::current().map(|request| Started::within(request, Kind::Client));
+    pub async fn send(&self, request: Request) -> Result<DeviceReply, AttemptError> {
+        let span = Context::current().map(|request| ActiveSpan::child_of(request, Kind::Client));
         let pg = request.part.pg;
-        let outcome = self.attempt(request, span.as_ref().map(Started::context)).await;
+        let outcome = self.attempt(request, span.as_ref().map(ActiveSpan::context)).await;
         if let Some(span) = span {
             span.end(outcome.as_ref().err().map(ToString::to_string), || {
                 ("sdc send", vec![("pflex.device.id", self.device.to_string()), ("pflex.group.id", pg.to_string())])
@@ -200,11 +200,11 @@ impl Link {
         outcome
     }
 
-    async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<Answer, AttemptError> {
+    async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<DeviceReply, AttemptError> {
         let (outcome, answered) = oneshot::channel();
         let gone = || AttemptError::Unreachable("the link is closed".to_owned());
         self.submissions.send(Submission { request, trace, outcome }).await.map_err(|_closed| gone())?;
         // If the task ends, it drops its submissions, and it is unknown whether this one was sent.
-        answered.await.unwrap_or(Err(AttemptError::Lost))
+        answered.await.unwrap_or(Err(AttemptError::ConnectionLost))
     }
 }

@@ -22,16 +22,16 @@ use tokio_stream::wrappers::WatchStream;
 use tracing::{debug, info};
 
 use super::super::routes::Routes;
-use super::super::waits::Waits;
-use super::super::{Generations, Patience};
-use super::core::{ConnectionFault, Core, has_moved};
+use super::super::waits::IoStalls;
+use super::super::{Generations, IoTimeouts};
+use super::core::{ConnectionFault, LinkState, has_moved};
 use super::{AttemptError, Greeting, Submission};
 use crate::buffers::poll_fill;
 
 /// Interval between checks for request timeouts.
 const TICK: Duration = Duration::from_millis(250);
 /// Minimum delay between connection attempts. The callers of failed requests retry on their own.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of requests taken from the channel before the socket is polled again.
 const BATCH: usize = 256;
 /// Maximum body size of the reply to `Hello`.
@@ -43,18 +43,18 @@ const PROBE_PADDING: u32 = 16 << 10;
 pub(super) async fn run(
     mut submissions: mpsc::Receiver<Submission>,
     greeting: Greeting,
-    patience: Patience,
+    timeouts: IoTimeouts,
     routes: Arc<Routes>,
-    (generations, waits): (Arc<Generations>, Arc<Waits>),
+    (generations, waits): (Arc<Generations>, Arc<IoStalls>),
 ) {
     let mut changes = routes.subscribe();
     loop {
         let Some(first) = submissions.recv().await else { return };
         let mut parked = VecDeque::from([first]);
         let began = Instant::now();
-        let connecting = tokio::time::timeout(patience.connect_timeout, connect(greeting, &routes, 0));
+        let connecting = tokio::time::timeout(timeouts.connect_timeout, connect(greeting, &routes, 0));
         let connected = park_while(connecting, &mut submissions, &mut parked, &mut changes, &greeting, &routes).await;
-        let connected = connected.unwrap_or_else(|_elapsed| Err(ConnectError::Timeout(patience.connect_timeout)));
+        let connected = connected.unwrap_or_else(|_elapsed| Err(ConnectError::Timeout(timeouts.connect_timeout)));
         match connected {
             Err(error) => {
                 debug!(device = %greeting.device, %error, "cannot connect to device");
@@ -62,26 +62,27 @@ pub(super) async fn run(
                     parked.push_back(submission);
                 }
                 let volumes = parked.iter().map(|submission| submission.request.auth.volume());
-                waits.note(greeting.device, began, Instant::now(), volumes);
+                waits.record(greeting.device, began, Instant::now(), volumes);
                 let unreachable = AttemptError::Unreachable(error.to_string());
-                parked.into_iter().for_each(|submission| submission.answer(Err(unreachable.clone())));
-                tokio::time::sleep(RECONNECT_PAUSE).await;
+                parked.into_iter().for_each(|submission| submission.complete(Err(unreachable.clone())));
+                tokio::time::sleep(RECONNECT_DELAY).await;
             }
             Ok((stream, version)) => {
                 debug!(device = %greeting.device, version, "connected");
-                let mut core = Core::new(greeting.device, version, Arc::clone(&generations), patience.request_timeout);
+                let mut core =
+                    LinkState::new(greeting.device, version, Arc::clone(&generations), timeouts.request_timeout);
                 let now = Instant::now();
                 parked.into_iter().for_each(|submission| core.submit(submission, now));
                 let mut connection = Connection::new(stream, core, (&routes, &waits));
                 let ended = poll_fn(|context| connection.poll(context, &mut submissions)).await;
                 match ended {
-                    Ended::Unused => return,
-                    Ended::Socket(error) => info!(device = %greeting.device, %error, "connection to device lost"),
-                    Ended::Fault(fault) => {
+                    CloseReason::Unused => return,
+                    CloseReason::Socket(error) => info!(device = %greeting.device, %error, "connection to device lost"),
+                    CloseReason::Fault(fault) => {
                         info!(device = %greeting.device, error = %fault, "connection to device failed")
                     }
                 }
-                connection.core.end("the connection was lost");
+                connection.core.fail_all("the connection was lost");
             }
         }
     }
@@ -92,9 +93,9 @@ pub(super) async fn run(
 ///
 /// # Errors
 /// Describes why the device is unreachable.
-pub(in crate::engine) async fn probe(greeting: Greeting, patience: Patience, routes: &Routes) -> Result<(), String> {
-    probe_with(0, patience.connect_timeout, greeting, routes).await?;
-    probe_with(PROBE_PADDING, 2 * patience.connect_timeout, greeting, routes).await
+pub(in crate::engine) async fn probe(greeting: Greeting, timeouts: IoTimeouts, routes: &Routes) -> Result<(), String> {
+    probe_with(0, timeouts.connect_timeout, greeting, routes).await?;
+    probe_with(PROBE_PADDING, 2 * timeouts.connect_timeout, greeting, routes).await
 }
 
 async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes: &Routes) -> Result<(), String> {
@@ -185,8 +186,8 @@ async fn park_while<T>(
             Ok(()) = changes.changed() => {
                 for submission in std::mem::take(parked) {
                     if has_moved(&submission, greeting.device, routes) {
-                        // Not `Moved`: the request was never sent, so it cannot have executed.
-                        submission.answer(Err(AttemptError::Unreachable("it has moved".to_owned())));
+                        // Not `PrimaryMoved`: the request was never sent, so it cannot have executed.
+                        submission.complete(Err(AttemptError::Unreachable("it has moved".to_owned())));
                     } else {
                         parked.push_back(submission);
                     }
@@ -197,14 +198,14 @@ async fn park_while<T>(
 }
 
 /// How a connection ended.
-enum Ended {
+enum CloseReason {
     /// All handles to the link were dropped.
     Unused,
     Socket(io::Error),
     Fault(ConnectionFault),
 }
 
-impl From<io::Error> for Ended {
+impl From<io::Error> for CloseReason {
     fn from(error: io::Error) -> Self {
         Self::Socket(error)
     }
@@ -213,17 +214,17 @@ impl From<io::Error> for Ended {
 /// An established connection: its socket, protocol state, timeout timer and subscription to route changes.
 struct Connection<'a> {
     stream: DataStream,
-    core: Core,
+    core: LinkState,
     input: BytesMut,
     needed: usize,
     ticks: Interval,
-    waits: &'a Waits,
+    waits: &'a IoStalls,
     routes: &'a Routes,
     changes: WatchStream<u64>,
 }
 
 impl<'a> Connection<'a> {
-    fn new(stream: DataStream, core: Core, (routes, waits): (&'a Routes, &'a Waits)) -> Self {
+    fn new(stream: DataStream, core: LinkState, (routes, waits): (&'a Routes, &'a IoStalls)) -> Self {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changes = WatchStream::from_changes(routes.subscribe());
@@ -232,7 +233,7 @@ impl<'a> Connection<'a> {
 
     /// Reads once, takes a batch of requests from the channel and writes all output together. Repeats while there is
     /// progress.
-    fn poll(&mut self, context: &mut Context<'_>, submissions: &mut mpsc::Receiver<Submission>) -> Poll<Ended> {
+    fn poll(&mut self, context: &mut Context<'_>, submissions: &mut mpsc::Receiver<Submission>) -> Poll<CloseReason> {
         match self.poll_inner(context, submissions) {
             Ok(pending) => pending,
             Err(ended) => Poll::Ready(ended),
@@ -243,7 +244,7 @@ impl<'a> Connection<'a> {
         &mut self,
         context: &mut Context<'_>,
         submissions: &mut mpsc::Receiver<Submission>,
-    ) -> Result<Poll<Ended>, Ended> {
+    ) -> Result<Poll<CloseReason>, CloseReason> {
         loop {
             let now = Instant::now();
             let mut progress = false;
@@ -253,15 +254,15 @@ impl<'a> Connection<'a> {
             }
             if self.ticks.poll_tick(context).is_ready() {
                 if let Some((since, volumes)) = self.core.overdue(now) {
-                    self.waits.note(self.core.device(), since, now, volumes);
+                    self.waits.record(self.core.device(), since, now, volumes);
                 }
-                self.core.tick(now).map_err(Ended::Fault)?;
+                self.core.tick(now).map_err(CloseReason::Fault)?;
                 progress = true;
             }
             match poll_fill(Pin::new(&mut self.stream), context, &mut self.input, self.needed)? {
                 Poll::Ready(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
                 Poll::Ready(_) => {
-                    self.needed = self.core.receive(&mut self.input, now).map_err(Ended::Fault)?;
+                    self.needed = self.core.receive(&mut self.input, now).map_err(CloseReason::Fault)?;
                     progress = true;
                 }
                 Poll::Pending => {}
@@ -273,7 +274,7 @@ impl<'a> Connection<'a> {
                         progress = true;
                     }
                     // All handles are dropped, but replies in flight are still delivered before the task ends.
-                    Poll::Ready(None) if self.core.is_idle() => return Ok(Poll::Ready(Ended::Unused)),
+                    Poll::Ready(None) if self.core.is_idle() => return Ok(Poll::Ready(CloseReason::Unused)),
                     Poll::Ready(None) | Poll::Pending => break,
                 }
             }

@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::schedule::Schedule;
-use super::operation_tokens::{Plan, PlanDesk, Planned};
+use super::operation_tokens::{PerIoTokenQueue, Plan, TokenResult};
 
 /// Minimum interval between token requests to the MDM, whatever triggers them.
-const LEAST_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum backoff after failed requests: well below the 45 s for which a token remains valid.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// A token as the MDM issued it.
 #[derive(Clone, Debug)]
@@ -44,18 +44,18 @@ pub struct VolumeAuth {
     volume: VolumeId,
     held: RwLock<Option<Arc<HeldToken>>>,
     versions: watch::Sender<u64>,
-    wanted: Arc<Wanted>,
-    plans: Arc<PlanDesk>,
+    wanted: Arc<RenewalRequests>,
+    plans: Arc<PerIoTokenQueue>,
 }
 
 /// Volumes whose token was refused or missing since [`TokenKeeper`] last checked. Bounded by the mapped volumes.
 #[derive(Debug, Default)]
-pub struct Wanted {
+pub struct RenewalRequests {
     volumes: Mutex<HashSet<VolumeId>>,
     any: Notify,
 }
 
-impl Wanted {
+impl RenewalRequests {
     fn add(&self, volume: VolumeId) {
         if self.volumes.lock().unwrap_or_else(PoisonError::into_inner).insert(volume) {
             self.any.notify_one();
@@ -70,7 +70,7 @@ impl Wanted {
 impl VolumeAuth {
     /// Creates the holder without a token. A missing or refused token is reported to `wanted`; per-io tokens come from
     /// `plans`.
-    pub fn new(volume: VolumeId, wanted: Arc<Wanted>, plans: Arc<PlanDesk>) -> Arc<Self> {
+    pub fn new(volume: VolumeId, wanted: Arc<RenewalRequests>, plans: Arc<PerIoTokenQueue>) -> Arc<Self> {
         Arc::new(Self { volume, held: RwLock::default(), versions: watch::Sender::new(0), wanted, plans })
     }
 
@@ -83,7 +83,7 @@ impl VolumeAuth {
     ///
     /// # Errors
     /// The reason why no token was issued.
-    pub async fn planned(&self, plan: Plan) -> Planned {
+    pub async fn operation_token(&self, plan: Plan) -> TokenResult {
         self.plans.token(plan).await
     }
 
@@ -98,7 +98,7 @@ impl VolumeAuth {
     }
 
     /// Replaces the current token with a newly issued one.
-    pub fn put(&self, signed: Vec<u8>, key: TokenKey) {
+    pub fn set_token(&self, signed: Vec<u8>, key: TokenKey) {
         let version = self.version() + 1;
         *self.held.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(HeldToken { version, signed, key }));
         self.versions.send_replace(version);
@@ -106,7 +106,7 @@ impl VolumeAuth {
 
     /// Requests a replacement for the token of version `refused` (0: there was no token). The returned receiver signals
     /// a newer token, immediately if there already is one.
-    pub fn want_newer(&self, refused: u64) -> watch::Receiver<u64> {
+    pub fn request_newer(&self, refused: u64) -> watch::Receiver<u64> {
         let mut versions = self.versions.subscribe();
         if *versions.borrow_and_update() > refused {
             versions.mark_changed();
@@ -119,7 +119,7 @@ impl VolumeAuth {
 
 /// A token fresh from the MDM.
 #[derive(Debug)]
-pub struct Issued {
+pub struct VolumeToken {
     /// The volume that the token is for.
     pub volume: VolumeId,
     /// Token and signature.
@@ -131,22 +131,22 @@ pub struct Issued {
 /// Where tokens come from: the MDM leader, or a test.
 pub trait TokenSource: Send + Sync + 'static {
     /// Requests tokens for all `volumes` in one call. The result omits volumes that are refused.
-    fn issue(&self, volumes: &[VolumeId]) -> impl Future<Output = anyhow::Result<Vec<Issued>>> + Send;
+    fn issue(&self, volumes: &[VolumeId]) -> impl Future<Output = anyhow::Result<Vec<VolumeToken>>> + Send;
 
     /// Requests per-io tokens. The results are in the order of `plans`.
-    fn issue_for(&self, plans: &[Plan]) -> impl Future<Output = anyhow::Result<Vec<Planned>>> + Send;
+    fn issue_for(&self, plans: &[Plan]) -> impl Future<Output = anyhow::Result<Vec<TokenResult>>> + Send;
 }
 
 /// Holds and renews the tokens of all mapped volumes.
 #[derive(Debug, Default)]
 pub struct TokenKeeper {
-    held: Mutex<Held>,
-    wanted: Arc<Wanted>,
-    plans: Arc<PlanDesk>,
+    state: Mutex<KeeperState>,
+    wanted: Arc<RenewalRequests>,
+    plans: Arc<PerIoTokenQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct KeeperState {
     auths: HashMap<VolumeId, Arc<VolumeAuth>>,
     schedule: Schedule,
 }
@@ -154,8 +154,8 @@ struct Held {
 impl TokenKeeper {
     /// Returns the token holder of a volume. The first call creates it and triggers a token request.
     pub fn auth(&self, volume: VolumeId) -> Arc<VolumeAuth> {
-        let mut held = self.held();
-        let Held { auths, schedule } = &mut *held;
+        let mut held = self.state();
+        let KeeperState { auths, schedule } = &mut *held;
         let auth = auths.entry(volume).or_insert_with(|| {
             schedule.add(volume, Instant::now());
             self.wanted.any.notify_one();
@@ -165,13 +165,13 @@ impl TokenKeeper {
     }
 
     /// Installs a token that the SDC obtained before it restarted, for use until a newer one is issued.
-    pub fn resume(&self, token: Issued) {
-        self.auth(token.volume).put(token.signed, token.key);
+    pub fn resume(&self, token: VolumeToken) {
+        self.auth(token.volume).set_token(token.signed, token.key);
     }
 
     /// Stops renewing for a volume that is no longer mapped.
-    pub fn forget(&self, volume: VolumeId) {
-        let mut held = self.held();
+    pub fn remove_volume(&self, volume: VolumeId) {
+        let mut held = self.state();
         held.auths.remove(&volume);
         held.schedule.remove(volume);
     }
@@ -188,11 +188,11 @@ impl TokenKeeper {
                 if volumes.is_empty() {
                     continue;
                 }
-                not_before = asked + LEAST_INTERVAL;
+                not_before = asked + MIN_INTERVAL;
                 match source.issue(&volumes).await {
                     Ok(issued) => {
                         debug!(asked = volumes.len(), issued = issued.len(), "tokens renewed");
-                        self.take(&volumes, issued, Instant::now());
+                        self.install(&volumes, issued, Instant::now());
                         if failures > 0 {
                             info!(failures, "IO token renewal works again");
                         }
@@ -206,7 +206,7 @@ impl TokenKeeper {
                                 "cannot renew IO tokens; IO continues until they expire, within a minute"
                             );
                         }
-                        let pause = (LEAST_INTERVAL * 2_u32.pow(failures.min(8))).min(LONGEST_PAUSE);
+                        let pause = (MIN_INTERVAL * 2_u32.pow(failures.min(8))).min(MAX_BACKOFF);
                         not_before = Instant::now() + pause.mul_f64(rand::rng().random_range(0.5..=1.0));
                     }
                 }
@@ -222,7 +222,7 @@ impl TokenKeeper {
     /// Sleeps until `not_before`, and then until a renewal is due or requested.
     async fn wait(&self, not_before: Instant) {
         tokio::time::sleep_until(not_before).await;
-        let due = self.held().schedule.next_due();
+        let due = self.state().schedule.next_due();
         let due = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due).await,
@@ -236,31 +236,31 @@ impl TokenKeeper {
     }
 
     fn due(&self, now: Instant) -> Vec<VolumeId> {
-        let mut held = self.held();
+        let mut held = self.state();
         for volume in self.wanted.take() {
-            held.schedule.want(volume, now, rand::rng().random());
+            held.schedule.schedule_replacement(volume, now, rand::rng().random());
         }
         held.schedule.due(now)
     }
 
-    fn take(&self, asked: &[VolumeId], issued: Vec<Issued>, now: Instant) {
-        let mut held = self.held();
+    fn install(&self, asked: &[VolumeId], issued: Vec<VolumeToken>, now: Instant) {
+        let mut held = self.state();
         let random = rand::rng().random();
         let mut missing: HashSet<_> = asked.iter().copied().collect();
-        for Issued { volume, signed, key } in issued {
+        for VolumeToken { volume, signed, key } in issued {
             missing.remove(&volume);
             if let Some(auth) = held.auths.get(&volume) {
-                auth.put(signed, key);
+                auth.set_token(signed, key);
             }
-            held.schedule.issued(volume, now, random);
+            held.schedule.record_issued(volume, now, random);
         }
         for volume in missing {
-            held.schedule.missing(volume, now, random);
+            held.schedule.record_missing(volume, now, random);
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().expect("no holder panics")
+    fn state(&self) -> MutexGuard<'_, KeeperState> {
+        self.state.lock().expect("no holder panics")
     }
 }
 
@@ -277,15 +277,15 @@ mod tests {
     }
 
     impl TokenSource for Source {
-        async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<Issued>> {
+        async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
             self.asked.fetch_add(1, Ordering::Relaxed);
             let failing = self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             anyhow::ensure!(failing.is_err(), "no leader");
             let key = || TokenKey::from_bytes([1; 32]);
-            Ok(volumes.iter().map(|volume| Issued { volume: *volume, signed: vec![1], key: key() }).collect())
+            Ok(volumes.iter().map(|volume| VolumeToken { volume: *volume, signed: vec![1], key: key() }).collect())
         }
 
-        async fn issue_for(&self, _plans: &[Plan]) -> anyhow::Result<Vec<Planned>> {
+        async fn issue_for(&self, _plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
             anyhow::bail!("not asked here")
         }
     }
@@ -299,7 +299,7 @@ mod tests {
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         let start = Instant::now();
-        let mut versions = auth.want_newer(0);
+        let mut versions = auth.request_newer(0);
         versions.wait_for(|version| *version == 1).await.unwrap();
         assert!(start.elapsed() < Duration::from_secs(5) && asked.load(Ordering::Relaxed) == 4);
         versions.wait_for(|version| *version == 2).await.unwrap();
@@ -309,7 +309,7 @@ mod tests {
         // (`schedule`).
         tokio::time::sleep(Duration::from_secs(11)).await;
         let age = start.elapsed();
-        let _newer = auth.want_newer(2);
+        let _newer = auth.request_newer(2);
         versions.wait_for(|version| *version == 3).await.unwrap();
         assert!(start.elapsed() < age + Duration::from_secs(1), "a refused token is replaced at once");
         shutdown.cancel();
@@ -317,16 +317,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refused_token_is_asked_for_alone() {
+    async fn only_the_refused_token_is_requested_again() {
         struct Counting(Arc<Mutex<Vec<VolumeId>>>);
         impl TokenSource for Counting {
-            async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<Issued>> {
+            async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
                 self.0.lock().unwrap().extend(volumes);
                 let key = || TokenKey::from_bytes([1; 32]);
-                Ok(volumes.iter().map(|volume| Issued { volume: *volume, signed: vec![1], key: key() }).collect())
+                Ok(volumes.iter().map(|volume| VolumeToken { volume: *volume, signed: vec![1], key: key() }).collect())
             }
 
-            async fn issue_for(&self, _plans: &[Plan]) -> anyhow::Result<Vec<Planned>> {
+            async fn issue_for(&self, _plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
                 anyhow::bail!("not asked here")
             }
         }
@@ -335,12 +335,12 @@ mod tests {
         let (running, shutdown, source) = (Arc::clone(&keeper), CancellationToken::new(), Counting(Arc::clone(&asked)));
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
-        good.want_newer(0).changed().await.unwrap();
+        good.request_newer(0).changed().await.unwrap();
         // Ten concurrent IOs report each token of `bad` as refused as soon as it arrives.
         let end = Instant::now() + Duration::from_secs(8);
         while Instant::now() < end {
             let refused = bad.version();
-            let mut versions: Vec<_> = (0..10).map(|_| bad.want_newer(refused)).collect();
+            let mut versions: Vec<_> = (0..10).map(|_| bad.request_newer(refused)).collect();
             drop(tokio::time::timeout_at(end, versions[0].changed()).await);
         }
         shutdown.cancel();
@@ -349,6 +349,6 @@ mod tests {
         let count = |volume| asked.iter().filter(|asked| **asked == volume).count();
         assert_eq!(count(VolumeId(2)), 1, "nobody refused this one");
         assert!((4..15).contains(&count(VolumeId(1))), "{}", count(VolumeId(1)));
-        assert!(good.want_newer(0).has_changed().unwrap(), "a newer one than was refused is there already");
+        assert!(good.request_newer(0).has_changed().unwrap(), "a newer one than was refused is there already");
     }
 }

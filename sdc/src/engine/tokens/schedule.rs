@@ -17,22 +17,22 @@ pub(super) const RENEW_AFTER: Duration = Duration::from_secs(15);
 /// Keeps the clients of a cluster from all renewing at once.
 const JITTER: Duration = Duration::from_secs(2);
 /// Volumes that are due within this time join the current request, which realigns their schedules.
-const COALESCED: Duration = Duration::from_secs(5);
+const COALESCE_WINDOW: Duration = Duration::from_secs(5);
 /// Initial backoff before replacing a token that was refused soon after it was issued. Doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum backoff. Bounds how long IO keeps waiting after the cause of the refusals is gone.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// A token that is refused at this age or later is replaced immediately, and the backoff is reset.
-const GOOD_AFTER: Duration = Duration::from_secs(10);
+const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 /// Maximum volumes per request. The MDM accepts 16,384 per command, but such a batch would take too long.
-pub(super) const MOST_ASKED: usize = 1024;
+pub(super) const MAX_BATCH: usize = 1024;
 
 /// The renewal state of one volume.
 #[derive(Debug)]
 struct Entry {
     due: Instant,
     /// The last backoff; zero while the volume is healthy.
-    pause: Duration,
+    backoff: Duration,
     /// When the current token was issued. `None` before the first token, or if the last request yielded none.
     issued: Option<Instant>,
     /// Whether a replacement is already scheduled because the token was refused or is missing.
@@ -42,8 +42,8 @@ struct Entry {
 impl Entry {
     /// Doubles the backoff, and returns between 50 % and 100 % of it according to `random` (0 to 1).
     fn back_off(&mut self, random: f64) -> Duration {
-        self.pause = (self.pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-        self.pause.mul_f64(0.5 + random / 2.0)
+        self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
+        self.backoff.mul_f64(0.5 + random / 2.0)
     }
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Adds a volume without a token, due immediately.
     pub(super) fn add(&mut self, volume: VolumeId, now: Instant) {
-        self.entries.entry(volume).or_insert(Entry { due: now, pause: Duration::ZERO, issued: None, wanted: true });
+        self.entries.entry(volume).or_insert(Entry { due: now, backoff: Duration::ZERO, issued: None, wanted: true });
     }
 
     /// Removes an unmapped volume.
@@ -66,14 +66,14 @@ impl Schedule {
 
     /// Schedules the replacement of a refused token. Every affected IO reports the refusal; only the first report
     /// counts.
-    pub(super) fn want(&mut self, volume: VolumeId, now: Instant, random: f64) {
+    pub(super) fn schedule_replacement(&mut self, volume: VolumeId, now: Instant, random: f64) {
         let Some(entry) = self.entries.get_mut(&volume).filter(|entry| !entry.wanted) else { return };
         entry.wanted = true;
         match entry.issued {
-            Some(issued) if now.duration_since(issued) < GOOD_AFTER => {
+            Some(issued) if now.duration_since(issued) < HEALTHY_AFTER => {
                 entry.due = (issued + entry.back_off(random)).max(now);
             }
-            Some(_) | None => (entry.due, entry.pause) = (now, Duration::ZERO),
+            Some(_) | None => (entry.due, entry.backoff) = (now, Duration::ZERO),
         }
     }
 
@@ -88,19 +88,19 @@ impl Schedule {
         if self.next_due().is_none_or(|due| due > now) {
             return Vec::new();
         }
-        let soon = |entry: &Entry| entry.due <= now || (!entry.wanted && entry.due <= now + COALESCED);
+        let soon = |entry: &Entry| entry.due <= now || (!entry.wanted && entry.due <= now + COALESCE_WINDOW);
         let mut due: Vec<_> =
             self.entries.iter().filter(|(_, entry)| soon(entry)).map(|(volume, entry)| (entry.due, *volume)).collect();
         due.sort_unstable();
-        due.truncate(MOST_ASKED);
+        due.truncate(MAX_BATCH);
         due.into_iter().map(|(_, volume)| volume).collect()
     }
 
     /// Records a newly issued token. `random` is the same for a whole batch, so that its volumes stay aligned.
-    pub(super) fn issued(&mut self, volume: VolumeId, now: Instant, random: f64) {
+    pub(super) fn record_issued(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
             if entry.issued.is_none() {
-                entry.pause = Duration::ZERO;
+                entry.backoff = Duration::ZERO;
             }
             (entry.issued, entry.wanted) = (Some(now), false);
             entry.due = now + RENEW_AFTER - JITTER + (2 * JITTER).mul_f64(random);
@@ -108,7 +108,7 @@ impl Schedule {
     }
 
     /// Records that the MDM issued no token for the volume, and schedules a retry with backoff.
-    pub(super) fn missing(&mut self, volume: VolumeId, now: Instant, random: f64) {
+    pub(super) fn record_missing(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
             (entry.issued, entry.wanted) = (None, true);
             entry.due = now + entry.back_off(random);
@@ -125,83 +125,83 @@ mod tests {
     const RANDOM: f64 = 0.5;
 
     /// Returns a schedule with two volumes, and the instant at which both got their tokens.
-    fn two() -> (Schedule, Instant) {
+    fn two_volumes() -> (Schedule, Instant) {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
         schedule.add(GOOD, start);
         schedule.add(BAD, start);
         assert_eq!(schedule.due(start), [GOOD, BAD]);
-        schedule.issued(GOOD, start, RANDOM);
-        schedule.issued(BAD, start, RANDOM);
+        schedule.record_issued(GOOD, start, RANDOM);
+        schedule.record_issued(BAD, start, RANDOM);
         assert!(schedule.due(start).is_empty());
         (schedule, start)
     }
 
     #[test]
     fn a_refused_token_is_replaced_alone_and_at_once() {
-        let (mut schedule, start) = two();
-        let late = start + GOOD_AFTER;
+        let (mut schedule, start) = two_volumes();
+        let late = start + HEALTHY_AFTER;
         let (mut refused, mut again) = (schedule, Vec::new());
-        refused.want(BAD, late, RANDOM);
+        refused.schedule_replacement(BAD, late, RANDOM);
         for _ in 0..100 {
-            refused.want(BAD, late, RANDOM);
+            refused.schedule_replacement(BAD, late, RANDOM);
         }
         again.extend(refused.due(late));
         assert_eq!(again, [BAD, GOOD], "5 s before its renewal the other goes along");
-        schedule = two().0;
-        let early = schedule.next_due().unwrap() - COALESCED - Duration::from_millis(1);
-        schedule.want(BAD, early, RANDOM);
+        schedule = two_volumes().0;
+        let early = schedule.next_due().unwrap() - COALESCE_WINDOW - Duration::from_millis(1);
+        schedule.schedule_replacement(BAD, early, RANDOM);
         assert_eq!(schedule.due(early.max(start)).first(), Some(&BAD));
     }
 
     #[test]
-    fn a_volume_whose_tokens_are_always_refused_asks_ever_less_and_touches_no_other() {
-        let (mut schedule, start) = two();
+    fn repeated_refusals_back_off_without_affecting_other_volumes() {
+        let (mut schedule, start) = two_volumes();
         let renewal = schedule.next_due().unwrap();
         let (mut now, mut asked) = (start, 0);
         let mut longest = Duration::ZERO;
         while now < start + Duration::from_secs(120) {
-            schedule.want(BAD, now, RANDOM);
+            schedule.schedule_replacement(BAD, now, RANDOM);
             let due = schedule.entries[&BAD].due;
             longest = longest.max(due - now);
             now = due.min(schedule.entries[&GOOD].due);
             for volume in schedule.due(now) {
                 if volume == GOOD {
-                    assert!(now + COALESCED >= renewal, "renewed {:?} early", renewal - now);
+                    assert!(now + COALESCE_WINDOW >= renewal, "renewed {:?} early", renewal - now);
                 } else {
                     asked += 1;
                 }
-                schedule.issued(volume, now, RANDOM);
+                schedule.record_issued(volume, now, RANDOM);
             }
         }
         assert!(asked < 60, "{asked} requests in two minutes; each 100 ms it would be 1,200");
-        assert!(longest <= LONGEST_PAUSE);
-        // Once a token has lasted `GOOD_AFTER`, a refusal triggers an immediate renewal again.
-        let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), GOOD_AFTER);
-        schedule.want(BAD, issued + later, RANDOM);
+        assert!(longest <= MAX_BACKOFF);
+        // Once a token has lasted `HEALTHY_AFTER`, a refusal triggers an immediate renewal again.
+        let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), HEALTHY_AFTER);
+        schedule.schedule_replacement(BAD, issued + later, RANDOM);
         assert_eq!(schedule.entries[&BAD].due, issued + later);
     }
 
     #[test]
-    fn a_volume_the_mdm_gives_no_token_for_is_asked_for_again_at_its_own_pace() {
-        let (mut schedule, start) = two();
-        schedule.missing(BAD, start, RANDOM);
+    fn a_volume_without_a_token_is_retried_with_its_own_backoff() {
+        let (mut schedule, start) = two_volumes();
+        schedule.record_missing(BAD, start, RANDOM);
         let first = schedule.next_due().unwrap();
-        assert!(first > start && first <= start + FIRST_PAUSE);
+        assert!(first > start && first <= start + INITIAL_BACKOFF);
         assert_eq!(schedule.due(first), [BAD]);
-        schedule.want(BAD, start, RANDOM);
+        schedule.schedule_replacement(BAD, start, RANDOM);
         assert_eq!(schedule.next_due(), Some(first), "an IO that waits for it changes nothing");
-        schedule.issued(BAD, first, RANDOM);
-        assert_eq!(schedule.entries[&BAD].pause, Duration::ZERO);
+        schedule.record_issued(BAD, first, RANDOM);
+        assert_eq!(schedule.entries[&BAD].backoff, Duration::ZERO);
     }
 
     #[test]
     fn the_longest_overdue_go_first() {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
-        for volume in 0..MOST_ASKED as u64 {
+        for volume in 0..MAX_BATCH as u64 {
             schedule.add(VolumeId(volume + 10), start + Duration::from_millis(1));
         }
         schedule.add(GOOD, start);
         let due = schedule.due(start + Duration::from_secs(1));
-        assert_eq!((due.len(), due[0]), (MOST_ASKED, GOOD));
+        assert_eq!((due.len(), due[0]), (MAX_BATCH, GOOD));
     }
 }

@@ -10,29 +10,29 @@ use pflex_proto::geometry::BLOCK_SIZE;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
-use super::super::link::Answer;
+use super::super::link::DeviceReply;
 use super::super::plan::Part;
-use super::{Asking, Volume};
+use super::{AllocationAttempts, Volume};
 use crate::block::{ByteRange, Extent, ExtentState, Extents, IoError};
 
 /// Maximum chunk queries in flight per request.
-pub(super) const QUESTIONS_AT_ONCE: usize = 32;
+pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
 /// Maximum chunks that one request covers (1 GiB). The client gets the rest with further requests.
-pub(super) const MOST_CHUNKS: usize = 1024;
+pub(super) const MAX_CHUNKS: usize = 1024;
 
 /// Returns up to `max` extents from the start of `range`. They may not cover the whole range.
-pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
-    let parts = volume.spec().layout.parts(range).take(MOST_CHUNKS);
+pub(super) async fn extents(volume: &Volume, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+    let parts = volume.spec().layout.parts(range).take(MAX_CHUNKS);
     let length: u64 = parts.clone().map(|part| u64::from(part.length)).sum();
-    let deadline = Instant::now() + volume.engine.patience.io_deadline;
-    let answers = stream::iter(parts.map(|part| ask(volume, part, deadline))).buffered(QUESTIONS_AT_ONCE);
+    let deadline = Instant::now() + volume.engine.timeouts.io_deadline;
+    let answers = stream::iter(parts.map(|part| query_part(volume, part, deadline))).buffered(MAX_CONCURRENT_QUERIES);
     pin_mut!(answers);
-    let (mut extents, mut told) = (Extents::new(most), 0);
+    let (mut extents, mut told) = (Extents::new(max), 0);
     loop {
         match timeout_at(deadline, answers.next()).await {
             Ok(Some(answer)) => {
                 let (part, reply) = answer?;
-                add(&mut extents, part, reply.as_ref());
+                append_extents(&mut extents, part, reply.as_ref());
                 told += u64::from(part.length);
             }
             Ok(None) => break,
@@ -50,14 +50,22 @@ pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> R
 }
 
 /// Queries the primary for the allocation of one part. The reply is `None` if the query fails.
-async fn ask(volume: &Volume, part: Part, deadline: Instant) -> Result<(Part, Option<AllocationReply>), IoError> {
+async fn query_part(
+    volume: &Volume,
+    part: Part,
+    deadline: Instant,
+) -> Result<(Part, Option<AllocationReply>), IoError> {
     let allowed = deadline.saturating_duration_since(Instant::now());
-    match volume.attempt(part, allowed, &mut Asking).await {
-        Ok(Answer::Allocation(reply)) => Ok((part, Some(reply))),
+    match volume.attempt(part, allowed, &mut AllocationAttempts).await {
+        Ok(DeviceReply::Allocation(reply)) => Ok((part, Some(reply))),
         Err(error @ (IoError::Unmapped(_) | IoError::ShuttingDown)) => Err(error),
-        Ok(Answer::Read(_) | Answer::Zeros(_) | Answer::Done | Answer::Written(_) | Answer::Flushed(_)) => {
-            Ok((part, None))
-        }
+        Ok(
+            DeviceReply::Read(_)
+            | DeviceReply::Zeros(_)
+            | DeviceReply::Done
+            | DeviceReply::Written(_)
+            | DeviceReply::Flushed(_),
+        ) => Ok((part, None)),
         Err(error) => {
             debug!(volume = %volume.id(), chunk = %part.chunk, %error, "block status failed; reporting it as data");
             Ok((part, None))
@@ -66,7 +74,7 @@ async fn ask(volume: &Volume, part: Part, deadline: Instant) -> Result<(Part, Op
 }
 
 /// Appends the extents of a part, clipping the first and last block to the part. Without a reply, the part is all data.
-pub(super) fn add(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
+pub(super) fn append_extents(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
     let end = part.offset + part.length;
     let Some(reply) = reply else { return extents.push(ExtentState::Data, part.length.into()) };
     for block in part.offset / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE) {
@@ -84,20 +92,20 @@ mod tests {
 
     use super::*;
 
-    fn told(offset: u32, length: u32, reply: Option<AllocationReply>) -> Vec<(ExtentState, u64)> {
+    fn reported_extents(offset: u32, length: u32, reply: Option<AllocationReply>) -> Vec<(ExtentState, u64)> {
         let mut extents = Extents::new(100);
         let part = Part { pg: PgId::default(), chunk: ChunkId::default(), offset, length };
-        add(&mut extents, part, reply.as_ref());
+        append_extents(&mut extents, part, reply.as_ref());
         extents.into_list().iter().map(|extent| (extent.state, extent.length.0)).collect()
     }
 
     #[test]
-    fn blocks_are_cut_to_the_part_and_the_unknown_is_data() {
+    fn blocks_are_clipped_to_the_part_and_unknown_ones_are_data() {
         use ExtentState::{Data, Hole};
         let mut reply = AllocationReply { written: [0; BLOCK_WORDS] };
         reply.written[0] = 0b110;
-        assert_eq!(told(100, 4096 * 4, Some(reply)), [(Hole, 3996), (Data, 8192), (Hole, 4096 + 100)]);
-        assert_eq!(told(5000, 10, Some(reply)), [(Data, 10)]);
-        assert_eq!(told(5000, 10_000, None), [(Data, 10_000)]);
+        assert_eq!(reported_extents(100, 4096 * 4, Some(reply)), [(Hole, 3996), (Data, 8192), (Hole, 4096 + 100)]);
+        assert_eq!(reported_extents(5000, 10, Some(reply)), [(Data, 10)]);
+        assert_eq!(reported_extents(5000, 10_000, None), [(Data, 10_000)]);
     }
 }

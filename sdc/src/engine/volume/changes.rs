@@ -7,9 +7,9 @@ use futures::{StreamExt, TryStreamExt, pin_mut, stream};
 use pflex_proto::data::AllocationReply;
 use pflex_proto::ids::VolumeId;
 
-use super::super::link::{Answer, Operation};
+use super::super::link::{DeviceReply, Operation};
 use super::super::plan::Part;
-use super::allocation::{MOST_CHUNKS, QUESTIONS_AT_ONCE, add};
+use super::allocation::{MAX_CHUNKS, MAX_CONCURRENT_QUERIES, append_extents};
 use super::{Attempts, Target, Volume};
 use crate::block::{ByteRange, Extent, Extents, IoError};
 
@@ -19,33 +19,35 @@ impl Volume {
     ///
     /// # Errors
     /// If `since` is not a snapshot in the same tree, or a primary does not answer in time.
-    pub async fn changes(&self, since: VolumeId, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
-        let parts = self.spec().layout.parts(range).take(MOST_CHUNKS);
-        let answers = stream::iter(parts.map(|part| self.changes_of(since, part))).buffered(QUESTIONS_AT_ONCE);
+    pub async fn changes(&self, since: VolumeId, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        let parts = self.spec().layout.parts(range).take(MAX_CHUNKS);
+        let answers = stream::iter(parts.map(|part| self.changes_of(since, part))).buffered(MAX_CONCURRENT_QUERIES);
         pin_mut!(answers);
-        let mut extents = Extents::new(most);
+        let mut extents = Extents::new(max);
         while !extents.is_full()
             && let Some((part, reply)) = answers.try_next().await?
         {
-            add(&mut extents, part, Some(&reply));
+            append_extents(&mut extents, part, Some(&reply));
         }
         Ok(extents.into_list())
     }
 
     async fn changes_of(&self, since: VolumeId, part: Part) -> Result<(Part, AllocationReply), IoError> {
-        match self.attempt(part, self.engine.patience.io_deadline, &mut Comparing(since)).await? {
-            Answer::Allocation(reply) => Ok((part, reply)),
-            Answer::Read(_) | Answer::Zeros(_) | Answer::Done | Answer::Written(_) | Answer::Flushed(_) => {
-                Err(IoError::Failed("unexpected reply to a changed-block query".to_owned()))
-            }
+        match self.attempt(part, self.engine.timeouts.io_deadline, &mut ChangesAttempts(since)).await? {
+            DeviceReply::Allocation(reply) => Ok((part, reply)),
+            DeviceReply::Read(_)
+            | DeviceReply::Zeros(_)
+            | DeviceReply::Done
+            | DeviceReply::Written(_)
+            | DeviceReply::Flushed(_) => Err(IoError::Failed("unexpected reply to a changed-block query".to_owned())),
         }
     }
 }
 
 /// The attempts of a changed-block query against this snapshot. The query is idempotent.
-struct Comparing(VolumeId);
+struct ChangesAttempts(VolumeId);
 
-impl Attempts for Comparing {
+impl Attempts for ChangesAttempts {
     fn next(&mut self, _target: Target) -> Operation {
         Operation::Changes(self.0)
     }

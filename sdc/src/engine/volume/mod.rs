@@ -28,25 +28,25 @@ use pflex_proto::token::Rights;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use self::pace::Pace;
+use self::pace::Backoff;
 use self::unflushed::Unflushed;
 use super::Engine;
 use super::in_flight::InFlight;
-use super::ledger::Ledger;
-use super::link::{Answer, AttemptError, Operation, Request};
-use super::marks::Memories;
+use super::ledger::WriteTracker;
+use super::link::{AttemptError, DeviceReply, Operation, Request};
+use super::marks::VolatilityIds;
 use super::operation_tokens::Plan;
-use super::plan::{Layout, Part, at_block_borders, whole_blocks};
+use super::plan::{Layout, Part, split_at_block_boundaries, whole_blocks};
 use super::tokens::VolumeAuth;
-use super::verdict::{Verdict, judge};
+use super::verdict::{RetryDecision, classify};
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 
 /// Maximum parts of one request in flight. Covers the largest read or write (33 parts), but keeps a 4 GiB TRIM from
 /// flooding the cluster with 4,096 requests.
-const PARTS_AT_ONCE: usize = 33;
+const MAX_CONCURRENT_PARTS: usize = 33;
 
 /// How long an SDS's map may lag this client's: after 3 s without the MDM leader an SDS is declared down.
-const GRACE: Duration = Duration::from_secs(3);
+const STALE_MAP_GRACE: Duration = Duration::from_secs(3);
 
 /// A part that has been retried for this long is reported to the MDM. Its failures are recorded from half this time on.
 const LONG_WAIT: Duration = Duration::from_secs(4);
@@ -107,8 +107,8 @@ impl Statistics {
             .then(|| (waited, self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()))
     }
 
-    fn note_failure(&self, pace: &Pace, pg: PgId, why: &dyn std::fmt::Display) {
-        if pace.stalled().is_some_and(|stalled| stalled >= LONG_WAIT / 2) {
+    fn record_failure(&self, backoff: &Backoff, pg: PgId, why: &dyn std::fmt::Display) {
+        if backoff.stalled().is_some_and(|stalled| stalled >= LONG_WAIT / 2) {
             *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = format!("pg {pg}: {why}");
         }
     }
@@ -140,28 +140,28 @@ trait Attempts: Send {
     }
 
     /// Records the outcome of an attempt.
-    fn outcome(&mut self, _outcome: &Result<Answer, AttemptError>) {}
+    fn record_outcome(&mut self, _outcome: &Result<DeviceReply, AttemptError>) {}
 
     /// Called when the pool is full, before the part waits for space.
-    fn put_off(&mut self) {}
+    fn defer(&mut self) {}
 
     /// Called after waiting for space, before the next attempt.
-    fn go_on(&mut self) {}
+    fn resume(&mut self) {}
 }
 
 /// The attempts of a read. Stateless, because reads are idempotent.
-struct Reading;
+struct ReadAttempts;
 
-impl Attempts for Reading {
+impl Attempts for ReadAttempts {
     fn next(&mut self, _target: Target) -> Operation {
         Operation::Read
     }
 }
 
 /// The attempts of a block allocation query. Stateless, because the query is idempotent.
-struct Asking;
+struct AllocationAttempts;
 
-impl Attempts for Asking {
+impl Attempts for AllocationAttempts {
     fn next(&mut self, _target: Target) -> Operation {
         Operation::Allocation
     }
@@ -175,21 +175,23 @@ pub struct Volume {
     /// The spec from the latest cluster map. A request keeps the layout that it started with until it retries.
     spec: RwLock<Arc<VolumeSpec>>,
     auth: Arc<VolumeAuth>,
-    ledger: Ledger,
+    write_tracker: WriteTracker,
     unflushed: Unflushed,
     closed: AtomicBool,
     /// Bytes of writes that wait for space in a full pool.
-    waiting_for_room: AtomicUsize,
+    bytes_waiting_for_space: AtomicUsize,
     statistics: Statistics,
 }
 
 impl Volume {
     pub(super) fn new(engine: Arc<Engine>, spec: VolumeSpec, auth: Arc<VolumeAuth>) -> Self {
-        let (ledger, closed, statistics) = (Ledger::default(), AtomicBool::new(false), Statistics::default());
-        let waiting_for_room = AtomicUsize::new(0);
-        let unflushed = Unflushed::new(if spec.writeback { engine.marks.load(spec.id) } else { Ok(Memories::new()) });
+        let (write_tracker, closed, statistics) =
+            (WriteTracker::default(), AtomicBool::new(false), Statistics::default());
+        let bytes_waiting_for_space = AtomicUsize::new(0);
+        let unflushed =
+            Unflushed::new(if spec.writeback { engine.marks.load(spec.id) } else { Ok(VolatilityIds::new()) });
         let (id, spec) = (spec.id, RwLock::new(Arc::new(spec)));
-        Self { engine, id, spec, auth, ledger, unflushed, closed, waiting_for_room, statistics }
+        Self { engine, id, spec, auth, write_tracker, unflushed, closed, bytes_waiting_for_space, statistics }
     }
 
     /// Returns the volume's id.
@@ -217,12 +219,12 @@ impl Volume {
 
     /// Returns the number of writes in flight, including those blocked by an overlapping write.
     pub fn writes_in_flight(&self) -> usize {
-        self.ledger.len()
+        self.write_tracker.len()
     }
 
     /// Bytes of writes that wait because the pool is full.
-    pub fn waiting_for_room(&self) -> usize {
-        self.waiting_for_room.load(Ordering::Relaxed)
+    pub fn bytes_waiting_for_space(&self) -> usize {
+        self.bytes_waiting_for_space.load(Ordering::Relaxed)
     }
 
     /// Marks the volume as unmapped: new requests fail, and requests in flight fail at their next retry.
@@ -236,40 +238,40 @@ impl Volume {
         mut part: Part,
         allowed: Duration,
         attempts: &mut impl Attempts,
-    ) -> Result<Answer, IoError> {
-        let mut pace = Pace::new(allowed);
+    ) -> Result<DeviceReply, IoError> {
+        let mut backoff = Backoff::new(allowed);
         let mut retried = None;
         loop {
-            if pace.is_retrying() {
+            if backoff.is_retrying() {
                 retried.get_or_insert_with(|| self.statistics.retried_parts.enter(Instant::now()));
             }
-            if pace.is_retrying() && part.length > 0 {
+            if backoff.is_retrying() && part.length > 0 {
                 // Recompute the PG: a PG split (S25) or a volume move may have happened since the request was split.
                 let layout = self.spec().layout;
                 part.chunk.vtree = layout.vtree;
-                part.pg = layout.group_of(part.chunk);
+                part.pg = layout.pg_for(part.chunk);
             }
             if self.closed.load(Ordering::Acquire) {
                 return Err(IoError::Unmapped(format!("volume {}", self.spec().name)));
             }
             // Subscribe before reading the route, so that no change between reading and waiting is missed.
-            let mut changes = pace.is_retrying().then(|| self.engine.routes.subscribe());
+            let mut changes = backoff.is_retrying().then(|| self.engine.routes.subscribe());
             let Some((epoch, device)) = self.primary_of(part.pg) else {
                 let changes = changes.get_or_insert_with(|| self.engine.routes.subscribe());
-                self.statistics.note_failure(&pace, part.pg, &NO_PRIMARY);
-                pace.wait(changes, NO_PRIMARY).await?;
+                self.statistics.record_failure(&backoff, part.pg, &NO_PRIMARY);
+                backoff.wait(changes, NO_PRIMARY).await?;
                 continue;
             };
             let token = self.auth.version();
-            let outcome = match self.operation_token(part, device, attempts, &mut pace).await {
+            let outcome = match self.operation_token(part, device, attempts, &mut backoff).await {
                 Err(why) => Err(AttemptError::NoOperationToken(why)),
                 // The route changed while the token was fetched, and the token is valid for that device only.
-                Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::Moved),
-                Ok(own_token) => {
+                Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::PrimaryMoved),
+                Ok(operation_token) => {
                     let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
-                    let request = Request { auth: Arc::clone(&self.auth), part, epoch, operation, own_token };
+                    let request = Request { auth: Arc::clone(&self.auth), part, epoch, operation, operation_token };
                     let outcome = self.engine.link(device).send(request).await;
-                    attempts.outcome(&outcome);
+                    attempts.record_outcome(&outcome);
                     outcome
                 }
             };
@@ -278,7 +280,7 @@ impl Volume {
                 Err(error) => error,
             };
             self.statistics.retries.fetch_add(1, Ordering::Relaxed);
-            self.statistics.note_failure(&pace, part.pg, &error);
+            self.statistics.record_failure(&backoff, part.pg, &error);
             let learned = match &error {
                 AttemptError::Refused(refusal) => {
                     refusal.config.as_ref().is_some_and(|config| self.engine.routes.learn(config))
@@ -287,26 +289,30 @@ impl Volume {
             };
             debug!(volume = %self.id, pg = %part.pg, %epoch, %device, %error, "IO attempt failed");
             let mut changes = changes.unwrap_or_else(|| self.engine.routes.subscribe());
-            match judge(&error, learned) {
-                Verdict::Again => pace.again(&error).await?,
-                Verdict::Wait => {
-                    pace.wait_from(&mut changes, epoch, device, part.pg, &self.engine.routes, &error).await?
+            match classify(&error, learned) {
+                RetryDecision::RetryNow => backoff.retry_now(&error).await?,
+                RetryDecision::BackOff => {
+                    backoff
+                        .wait_for_new_route(&mut changes, epoch, device, part.pg, &self.engine.routes, &error)
+                        .await?
                 }
-                Verdict::NewToken => {
-                    let mut versions = self.auth.want_newer(token);
-                    pace.wait(&mut versions, &error).await?;
+                RetryDecision::NewToken => {
+                    let mut versions = self.auth.request_newer(token);
+                    backoff.wait(&mut versions, &error).await?;
                 }
-                Verdict::Grace(final_error) if pace.doubted_for(GRACE, token) => return Err(final_error),
-                Verdict::Grace(_) => {
-                    drop(self.auth.want_newer(token));
-                    pace.wait(&mut changes, &error).await?;
+                RetryDecision::Grace(final_error) if backoff.is_grace_over(STALE_MAP_GRACE, token) => {
+                    return Err(final_error);
                 }
-                Verdict::Full => {
-                    attempts.put_off();
-                    pace.wait_for_room(self.engine.patience.full_wait).await?;
-                    attempts.go_on();
+                RetryDecision::Grace(_) => {
+                    drop(self.auth.request_newer(token));
+                    backoff.wait(&mut changes, &error).await?;
                 }
-                Verdict::Final(error) => return Err(error),
+                RetryDecision::PoolFull => {
+                    attempts.defer();
+                    backoff.wait_for_space(self.engine.timeouts.full_wait).await?;
+                    attempts.resume();
+                }
+                RetryDecision::Fail(error) => return Err(error),
             }
         }
     }
@@ -322,7 +328,7 @@ impl Volume {
         part: Part,
         device: DeviceId,
         attempts: &impl Attempts,
-        pace: &mut Pace,
+        backoff: &mut Backoff,
     ) -> Result<Option<Vec<u8>>, String> {
         let (operation, rights) = match attempts.plan() {
             Some(plan) if self.spec().per_io => plan,
@@ -332,25 +338,29 @@ impl Volume {
         let (from, to) = (ByteOffset(from), ByteOffset(from + u64::from(part.length)));
         let asked = tokio::time::Instant::now();
         let plan = Plan { volume: self.id, device, operation, rights, from, to };
-        let planned = tokio::time::timeout(pace.left(), self.auth.planned(plan)).await;
+        let planned = tokio::time::timeout(backoff.time_left(), self.auth.operation_token(plan)).await;
         let planned = planned.unwrap_or_else(|_elapsed| Err("no MDM issued a token for the operation".to_owned()));
         match &planned {
-            Ok(_token) => pace.spent(asked.elapsed()),
-            Err(_why) => pace.began(asked),
+            Ok(_token) => backoff.deduct(asked.elapsed()),
+            Err(_why) => backoff.start_clock(asked),
         }
         planned.map(Some)
     }
 
     /// Reads one part and verifies its checksums.
     async fn read_part(&self, part: Part) -> Result<Piece, IoError> {
-        let allowed = self.engine.patience.io_deadline;
+        let allowed = self.engine.timeouts.io_deadline;
         let deadline = Instant::now() + allowed;
         loop {
-            let answer = self.attempt(part, allowed, &mut Reading).await?;
+            let answer = self.attempt(part, allowed, &mut ReadAttempts).await?;
             let (checksums, data) = match answer {
-                Answer::Read(Some(found)) => found,
-                Answer::Read(None) => return Ok(Piece::Hole(part.length as usize)),
-                Answer::Done | Answer::Allocation(_) | Answer::Zeros(_) | Answer::Written(_) | Answer::Flushed(_) => {
+                DeviceReply::Read(Some(found)) => found,
+                DeviceReply::Read(None) => return Ok(Piece::Hole(part.length as usize)),
+                DeviceReply::Done
+                | DeviceReply::Allocation(_)
+                | DeviceReply::Zeros(_)
+                | DeviceReply::Written(_)
+                | DeviceReply::Flushed(_) => {
                     return Err(IoError::Failed("unexpected reply to a read".to_owned()));
                 }
             };
@@ -391,24 +401,24 @@ impl Volume {
 }
 
 /// Admission control for requests before they are sent: the throttle of a mapping, or none.
-pub trait Gate: Send + Sync + 'static {
+pub trait AdmissionControl: Send + Sync + 'static {
     /// Waits until a request of `bytes` bytes may proceed.
-    fn pass(&self, bytes: u64) -> impl Future<Output = Result<(), IoError>> + Send;
+    fn admit(&self, bytes: u64) -> impl Future<Output = Result<(), IoError>> + Send;
 }
 
-/// A [`Gate`] that admits every request immediately.
+/// A [`AdmissionControl`] that admits every request immediately.
 #[derive(Clone, Copy, Debug)]
-pub struct Open;
+pub struct AdmitAll;
 
-impl Gate for Open {
-    async fn pass(&self, _bytes: u64) -> Result<(), IoError> {
+impl AdmissionControl for AdmitAll {
+    async fn admit(&self, _bytes: u64) -> Result<(), IoError> {
         Ok(())
     }
 }
 
 /// A [`BlockBackend`] over a volume that NBD connections share, with the handle's own admission control.
 #[derive(Clone, Debug)]
-pub struct VolumeBackend<G = Open> {
+pub struct VolumeBackend<G = AdmitAll> {
     volume: Arc<Volume>,
     session: CancellationToken,
     gate: G,
@@ -431,12 +441,12 @@ impl<G> VolumeBackend<G> {
     }
 }
 
-impl<G: Gate> VolumeBackend<G> {
+impl<G: AdmissionControl> VolumeBackend<G> {
     /// Writes a range as `count` concurrent parts. `data` is empty for zeros that stay provisioned.
     ///
     /// The write locks its range before it is throttled. Otherwise a later overlapping write could overtake it, and
     /// then be overwritten by it.
-    async fn change(
+    async fn write_parts(
         &self,
         range: ByteRange,
         kind: WriteKind,
@@ -446,19 +456,19 @@ impl<G: Gate> VolumeBackend<G> {
     ) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (ticket, allowed) = write::LedgerPlace::enter(Arc::clone(volume), range, count).await?;
-            self.gate.pass(data.len() as u64).await?;
+            let (ticket, allowed) = write::RangeLock::enter(Arc::clone(volume), range, count).await?;
+            self.gate.admit(data.len() as u64).await?;
             let mut taken = 0;
             let mut writes = parts.enumerate().map(|(nth, part)| {
                 let data = if data.is_empty() { Bytes::new() } else { data.slice(taken..taken + part.length as usize) };
                 taken += part.length as usize;
                 let fua = durability == Durability::Stable;
-                write::PartOfWrite::new(&ticket, nth, part, kind, fua, data)
+                write::WritePart::new(&ticket, nth, part, kind, fua, data)
             });
             if count == 1 {
                 return writes.next().expect("the request has exactly one part").run(allowed).await;
             }
-            let writes = stream::iter(writes.map(|write| write.run(allowed))).buffer_unordered(PARTS_AT_ONCE);
+            let writes = stream::iter(writes.map(|write| write.run(allowed))).buffer_unordered(MAX_CONCURRENT_PARTS);
             writes.try_for_each(|()| future::ready(Ok(()))).await
         }
         .await;
@@ -472,9 +482,9 @@ impl<G: Gate> VolumeBackend<G> {
     }
 }
 
-impl<G: Gate> BlockBackend for VolumeBackend<G> {
+impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
-        self.gate.pass(range.length.0).await?;
+        self.gate.admit(range.length.0).await?;
         let volume = &self.volume;
         let mut parts = volume.spec().layout.parts(range);
         let outcome = if parts.len() == 1 {
@@ -483,7 +493,7 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
                 .await
                 .map(|piece| Payload::of([piece]))
         } else {
-            let pieces = stream::iter(parts.map(|part| volume.read_part(part))).buffered(PARTS_AT_ONCE);
+            let pieces = stream::iter(parts.map(|part| volume.read_part(part))).buffered(MAX_CONCURRENT_PARTS);
             pieces.try_collect::<Vec<_>>().await.map(Payload::of)
         };
         volume.count(outcome, &volume.statistics.reads, &volume.statistics.read_bytes, range.length)
@@ -491,13 +501,13 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
 
     async fn write(&self, offset: ByteOffset, data: Bytes, durability: Durability) -> Result<(), IoError> {
         let range = ByteRange { offset, length: ByteCount(data.len() as u64) };
-        self.change(range, WriteKind::Data, data, durability, self.parts(range)).await
+        self.write_parts(range, WriteKind::Data, data, durability, self.parts(range)).await
     }
 
     /// A no-op in a `sync` pool, where writes are acknowledged only when durable on every in-sync replica, unless the
     /// volume has just moved there from a writeback pool.
     async fn flush(&self) -> Result<(), IoError> {
-        if !self.volume.spec().writeback && self.volume.unflushed_groups() == 0 {
+        if !self.volume.spec().writeback && self.volume.unflushed_pgs() == 0 {
             return Ok(());
         }
         let outcome = self.volume.flush(&self.session).await;
@@ -518,15 +528,15 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
             return Err(IoError::NotSupported("zeroing this range is no faster than writing it"));
         }
         if keep_provisioned {
-            return self.change(range, WriteKind::ZeroNoHole, Bytes::new(), durability, self.parts(range)).await;
+            return self.write_parts(range, WriteKind::ZeroNoHole, Bytes::new(), durability, self.parts(range)).await;
         }
         let layout = self.volume.spec().layout;
-        let count = at_block_borders(range).map(|piece| layout.parts(piece).len()).sum();
-        let parts = at_block_borders(range).flat_map(move |piece| layout.parts(piece));
+        let count = split_at_block_boundaries(range).map(|piece| layout.parts(piece).len()).sum();
+        let parts = split_at_block_boundaries(range).flat_map(move |piece| layout.parts(piece));
         self.zero(range, WriteKind::Zero, durability, (count, parts)).await
     }
 
-    async fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
-        allocation::extents(&self.volume, range, most).await
+    async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        allocation::extents(&self.volume, range, max).await
     }
 }

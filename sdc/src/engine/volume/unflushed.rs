@@ -16,57 +16,58 @@ use pflex_proto::token::Rights;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::super::link::{Answer, Operation};
-use super::super::marks::Memories;
+use super::super::link::{DeviceReply, Operation};
+use super::super::marks::VolatilityIds;
 use super::super::plan::Part;
-use super::{Attempts, PARTS_AT_ONCE, Target, Volume};
+use super::{Attempts, MAX_CONCURRENT_PARTS, Target, Volume};
 use crate::block::IoError;
 
 /// The volatility id and latest acknowledgement of a PG with unflushed writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Owed {
-    memory: VolatilityId,
+struct DirtyPg {
+    volatility: VolatilityId,
     /// The serial number of the PG's last acknowledged write.
     last: u64,
 }
 
 /// The set of PGs with unflushed writes. Does no I/O.
 #[derive(Debug, Default)]
-struct Owing {
-    groups: HashMap<PgId, Owed>,
+struct DirtyPgs {
+    pgs: HashMap<PgId, DirtyPg>,
     acknowledged: u64,
 }
 
-impl Owing {
-    fn of_before(memories: &Memories) -> Self {
-        let groups = memories.iter().map(|(pg, memory)| (*pg, Owed { memory: *memory, last: 0 })).collect();
-        Self { groups, acknowledged: 0 }
+impl DirtyPgs {
+    fn from_marks(volatility_ids: &VolatilityIds) -> Self {
+        let pgs =
+            volatility_ids.iter().map(|(pg, volatility)| (*pg, DirtyPg { volatility: *volatility, last: 0 })).collect();
+        Self { pgs, acknowledged: 0 }
     }
 
     /// Records an acknowledged write. Returns `false` if the PG has unflushed writes under a different volatility id.
-    fn acknowledge(&mut self, pg: PgId, memory: VolatilityId) -> bool {
+    fn acknowledge(&mut self, pg: PgId, volatility: VolatilityId) -> bool {
         self.acknowledged += 1;
         let last = self.acknowledged;
-        match self.groups.entry(pg) {
+        match self.pgs.entry(pg) {
             Entry::Vacant(place) => {
-                place.insert(Owed { memory, last });
+                place.insert(DirtyPg { volatility, last });
                 true
             }
             Entry::Occupied(mut known) => {
                 known.get_mut().last = last;
-                known.get().memory == memory
+                known.get().volatility == volatility
             }
         }
     }
 
-    fn all(&self) -> Vec<(PgId, Owed)> {
-        self.groups.iter().map(|(pg, owed)| (*pg, *owed)).collect()
+    fn all(&self) -> Vec<(PgId, DirtyPg)> {
+        self.pgs.iter().map(|(pg, dirty_pg)| (*pg, *dirty_pg)).collect()
     }
 
     /// Marks a PG as clean after a flush, unless it was written since the state `then` was captured.
-    fn flushed(&mut self, pg: PgId, then: Owed) {
-        if self.groups.get(&pg) == Some(&then) {
-            self.groups.remove(&pg);
+    fn mark_clean(&mut self, pg: PgId, then: DirtyPg) {
+        if self.pgs.get(&pg) == Some(&then) {
+            self.pgs.remove(&pg);
         }
     }
 }
@@ -74,43 +75,43 @@ impl Owing {
 /// The flush tracking state of a volume in a writeback pool.
 #[derive(Debug)]
 pub(super) struct Unflushed {
-    owing: Mutex<Owing>,
+    dirty: Mutex<DirtyPgs>,
     /// The marks (PG and volatility id) that are on disk.
-    marked: Mutex<Memories>,
+    marked: Mutex<VolatilityIds>,
     /// The marks to persist. The next holder of `saving` writes them for all waiters.
-    wanted: Mutex<Memories>,
+    wanted: Mutex<VolatilityIds>,
     saving: tokio::sync::Mutex<()>,
     /// The cancellation token that the export's open connections share; `None` before the first connection.
     session: Mutex<Option<CancellationToken>>,
     /// Set to the error if the previous process's marks could not be loaded, so the dirty PGs are unknown.
-    unknown: Mutex<Option<String>>,
+    load_error: Mutex<Option<String>>,
 }
 
 impl Unflushed {
-    pub(super) fn new(left: Result<Memories, String>) -> Self {
+    pub(super) fn new(left: Result<VolatilityIds, String>) -> Self {
         let (marked, unknown) = match left {
-            Ok(memories) => (memories, None),
-            Err(why) => (Memories::new(), Some(why)),
+            Ok(volatility_ids) => (volatility_ids, None),
+            Err(why) => (VolatilityIds::new(), Some(why)),
         };
         Self {
-            owing: Mutex::new(Owing::of_before(&marked)),
+            dirty: Mutex::new(DirtyPgs::from_marks(&marked)),
             wanted: Mutex::new(marked.clone()),
             marked: Mutex::new(marked),
             saving: tokio::sync::Mutex::default(),
             session: Mutex::default(),
-            unknown: Mutex::new(unknown),
+            load_error: Mutex::new(unknown),
         }
     }
 }
 
-fn held<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The attempts of a FLUSH of one PG under this volatility id. A FLUSH is idempotent.
-struct Flushing(VolatilityId);
+struct FlushAttempts(VolatilityId);
 
-impl Attempts for Flushing {
+impl Attempts for FlushAttempts {
     fn next(&mut self, _target: Target) -> Operation {
         Operation::Flush(self.0)
     }
@@ -124,7 +125,7 @@ impl Volume {
     /// Returns the cancellation token that all connections of the export share. It is cancelled when unflushed writes
     /// may have been lost, or when `mapped` is cancelled.
     pub fn session(&self, mapped: &CancellationToken) -> CancellationToken {
-        let mut session = held(&self.unflushed.session);
+        let mut session = lock(&self.unflushed.session);
         match &*session {
             Some(open) if !open.is_cancelled() => open.clone(),
             Some(_) | None => session.insert(mapped.child_token()).clone(),
@@ -132,22 +133,22 @@ impl Volume {
     }
 
     /// Returns the number of PGs with unflushed writes.
-    pub fn unflushed_groups(&self) -> usize {
-        held(&self.unflushed.owing).groups.len()
+    pub fn unflushed_pgs(&self) -> usize {
+        lock(&self.unflushed.dirty).pgs.len()
     }
 
     /// Records a write that the primary acknowledged from memory. Must complete before the application gets the reply.
     ///
     /// # Errors
     /// If the mark cannot be persisted.
-    pub(super) async fn acknowledged(self: &Arc<Self>, pg: PgId, memory: VolatilityId) -> Result<(), IoError> {
-        if held(&self.unflushed.marked).get(&pg) != Some(&memory) {
-            self.mark(pg, memory).await?;
+    pub(super) async fn record_unflushed(self: &Arc<Self>, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
+        if lock(&self.unflushed.marked).get(&pg) != Some(&volatility) {
+            self.mark(pg, volatility).await?;
         }
-        let same = held(&self.unflushed.owing).acknowledge(pg, memory);
+        let same = lock(&self.unflushed.dirty).acknowledge(pg, volatility);
         if !same {
-            self.lost(&format!(
-                "placement group {pg} may have lost its write cache (its volatility id changed to {memory})"
+            self.handle_lost_writes(&format!(
+                "placement group {pg} may have lost its write cache (its volatility id changed to {volatility})"
             ));
         }
         Ok(())
@@ -159,25 +160,27 @@ impl Volume {
     /// EIO if the deadline passes, in which case the flush can be retried, or if unflushed writes may have been lost.
     pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken) -> Result<(), IoError> {
         // Read the dirty PGs before checking the session: `lost` cancels the session first and then clears them.
-        let owed = held(&self.unflushed.owing).all();
+        let dirty_pg = lock(&self.unflushed.dirty).all();
         if session.is_cancelled() {
             return Err(IoError::Failed("unflushed writes may have been lost; reconnect to the export".to_owned()));
         }
-        let unknown = held(&self.unflushed.unknown).clone();
+        let unknown = lock(&self.unflushed.load_error).clone();
         if let Some(why) = unknown {
-            self.lost(&why);
+            self.handle_lost_writes(&why);
             return Err(IoError::Failed(format!(
                 "cannot tell which writes were unflushed before the client restarted: {why}"
             )));
         }
-        let flushes = stream::iter(owed).map(|(pg, owed)| self.flush_group(pg, owed)).buffer_unordered(PARTS_AT_ONCE);
+        let flushes = stream::iter(dirty_pg)
+            .map(|(pg, dirty_pg)| self.flush_pg(pg, dirty_pg))
+            .buffer_unordered(MAX_CONCURRENT_PARTS);
         flushes.try_for_each(|()| future::ready(Ok(()))).await?;
-        self.tidy_marks().await;
+        self.prune_marks().await;
         Ok(())
     }
 
     /// Flushes at a graceful shutdown, and deletes the volume's marks if that succeeds.
-    pub(in crate::engine) async fn settle(self: &Arc<Self>) {
+    pub(in crate::engine) async fn flush_at_shutdown(self: &Arc<Self>) {
         let session = self.session(&CancellationToken::new());
         match self.flush(&session).await {
             Ok(()) => self.engine.marks.remove(self.id),
@@ -187,62 +190,62 @@ impl Volume {
         }
     }
 
-    async fn flush_group(self: &Arc<Self>, pg: PgId, owed: Owed) -> Result<(), IoError> {
+    async fn flush_pg(self: &Arc<Self>, pg: PgId, dirty_pg: DirtyPg) -> Result<(), IoError> {
         if pg.pool != self.spec().layout.pool && self.engine.routes.route(pg).is_none() {
             // The volume has moved, which made its writes durable, and its old pool was deleted.
-            held(&self.unflushed.owing).flushed(pg, owed);
+            lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
             return Ok(());
         }
         let part = Part { pg, chunk: ChunkId::default(), offset: 0, length: 0 };
-        let allowed = self.engine.patience.io_deadline;
-        match self.attempt(part, allowed, &mut Flushing(owed.memory)).await {
-            Ok(Answer::Flushed(memory)) if memory == owed.memory => {
-                held(&self.unflushed.owing).flushed(pg, owed);
+        let allowed = self.engine.timeouts.io_deadline;
+        match self.attempt(part, allowed, &mut FlushAttempts(dirty_pg.volatility)).await {
+            Ok(DeviceReply::Flushed(volatility)) if volatility == dirty_pg.volatility => {
+                lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
                 Ok(())
             }
             Ok(_other) => Err(IoError::Failed("unexpected reply to a flush".to_owned())),
-            Err(IoError::LostMemory(why)) => {
-                self.lost(&format!("placement group {pg}: {why}"));
-                Err(IoError::LostMemory(why))
+            Err(IoError::UnflushedWritesLost(why)) => {
+                self.handle_lost_writes(&format!("placement group {pg}: {why}"));
+                Err(IoError::UnflushedWritesLost(why))
             }
             Err(error) => Err(error),
         }
     }
 
     /// Handles a possible loss of acknowledged writes (S14): closes the export's connections and resets the dirty PGs.
-    fn lost(&self, why: &str) {
-        let session = held(&self.unflushed.session).take();
+    fn handle_lost_writes(&self, why: &str) {
+        let session = lock(&self.unflushed.session).take();
         error!(volume = self.spec().name, why, "unflushed writes may be lost; closing the export's connections");
         if let Some(session) = session {
             session.cancel();
         }
-        held(&self.unflushed.owing).groups.clear();
-        *held(&self.unflushed.unknown) = None;
+        lock(&self.unflushed.dirty).pgs.clear();
+        *lock(&self.unflushed.load_error) = None;
     }
 
     /// Persists the mark for a PG's volatility id, batched with those of concurrent callers.
-    async fn mark(&self, pg: PgId, memory: VolatilityId) -> Result<(), IoError> {
-        held(&self.unflushed.wanted).insert(pg, memory);
+    async fn mark(&self, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
+        lock(&self.unflushed.wanted).insert(pg, volatility);
         let _one_at_a_time = self.unflushed.saving.lock().await;
-        if held(&self.unflushed.marked).get(&pg) == Some(&memory) {
+        if lock(&self.unflushed.marked).get(&pg) == Some(&volatility) {
             return Ok(());
         }
         self.save_marks().await
     }
 
     /// Removes the outdated marks of clean PGs, which a restart would otherwise mistake for lost writes.
-    async fn tidy_marks(&self) {
+    async fn prune_marks(&self) {
         let pool = self.spec().layout.pool;
-        let stale = |pg: &PgId, memory: &VolatilityId| {
+        let stale = |pg: &PgId, volatility: &VolatilityId| {
             let present = self.engine.routes.route(*pg).map(|route| route.volatility);
-            let is_over = pg.pool != pool || present.is_some_and(|present| present > *memory);
-            is_over && !held(&self.unflushed.owing).groups.contains_key(pg)
+            let is_over = pg.pool != pool || present.is_some_and(|present| present > *volatility);
+            is_over && !lock(&self.unflushed.dirty).pgs.contains_key(pg)
         };
-        if !held(&self.unflushed.marked).iter().any(|(pg, memory)| stale(pg, memory)) {
+        if !lock(&self.unflushed.marked).iter().any(|(pg, volatility)| stale(pg, volatility)) {
             return;
         }
         let _one_at_a_time = self.unflushed.saving.lock().await;
-        held(&self.unflushed.wanted).retain(|pg, memory| !stale(pg, memory));
+        lock(&self.unflushed.wanted).retain(|pg, volatility| !stale(pg, volatility));
         if let Err(error) = self.save_marks().await {
             warn!(volume = self.spec().name, %error, "cannot remove outdated unflushed-write marks");
         }
@@ -250,15 +253,15 @@ impl Volume {
 
     /// Writes the `wanted` marks to disk. The caller must hold `saving`.
     async fn save_marks(&self) -> Result<(), IoError> {
-        let wanted = held(&self.unflushed.wanted).clone();
+        let wanted = lock(&self.unflushed.wanted).clone();
         // Treat dropped marks as gone from disk from here on, whether or not the write succeeds.
-        held(&self.unflushed.marked).retain(|pg, memory| wanted.get(pg) == Some(memory));
+        lock(&self.unflushed.marked).retain(|pg, volatility| wanted.get(pg) == Some(volatility));
         let (marks, volume, groups) = (self.engine.marks.clone(), self.id, wanted.clone());
         let saved = tokio::task::spawn_blocking(move || marks.save(volume, &groups)).await;
         saved
             .map_err(|_ended| IoError::ShuttingDown)?
             .map_err(|why| IoError::Failed(format!("cannot save the unflushed-write marks: {why}")))?;
-        *held(&self.unflushed.marked) = wanted;
+        *lock(&self.unflushed.marked) = wanted;
         Ok(())
     }
 }
@@ -270,16 +273,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_during_a_flush_is_owed_after_it() {
+    fn a_write_during_a_flush_leaves_its_pg_dirty() {
         let pg = |index| PgId { pool: PoolId(1), index: PgIndex(index) };
-        let mut owing = Owing::of_before(&Memories::from([(pg(3), VolatilityId(7))]));
-        assert!(owing.acknowledge(pg(1), VolatilityId(1)) && owing.acknowledge(pg(2), VolatilityId(1)));
-        let flush = owing.all();
+        let mut dirty = DirtyPgs::from_marks(&VolatilityIds::from([(pg(3), VolatilityId(7))]));
+        assert!(dirty.acknowledge(pg(1), VolatilityId(1)) && dirty.acknowledge(pg(2), VolatilityId(1)));
+        let flush = dirty.all();
         assert_eq!(flush.len(), 3, "what an earlier process left is owed");
-        assert!(owing.acknowledge(pg(2), VolatilityId(1)));
-        flush.iter().for_each(|(pg, owed)| owing.flushed(*pg, *owed));
-        assert_eq!(owing.all().iter().map(|(pg, _)| *pg).collect::<Vec<_>>(), [pg(2)]);
-        assert!(!owing.acknowledge(pg(2), VolatilityId(2)), "its memory is another one than the write's before");
-        assert!(owing.acknowledge(pg(1), VolatilityId(2)), "nothing was owed there");
+        assert!(dirty.acknowledge(pg(2), VolatilityId(1)));
+        flush.iter().for_each(|(pg, dirty_pg)| dirty.mark_clean(*pg, *dirty_pg));
+        assert_eq!(dirty.all().iter().map(|(pg, _)| *pg).collect::<Vec<_>>(), [pg(2)]);
+        assert!(!dirty.acknowledge(pg(2), VolatilityId(2)), "its memory is another one than the write's before");
+        assert!(dirty.acknowledge(pg(1), VolatilityId(2)), "nothing was owed there");
     }
 }

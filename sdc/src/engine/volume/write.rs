@@ -17,29 +17,29 @@ use pflex_proto::token::Rights;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::super::link::{Answer, AttemptError, Operation, Request, Write};
+use super::super::link::{AttemptError, DeviceReply, Operation, Request, Write};
 use super::super::plan::Part;
 use super::{Attempts, Target, Volume};
 use crate::block::{ByteRange, IoError};
 
 /// Pause between attempts to fence.
-const FENCE_PAUSE: Duration = Duration::from_millis(100);
+const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A write's range lock in the ledger of its volume. Released when the last part has finished.
 #[derive(Debug)]
-pub(super) struct LedgerPlace {
+pub(super) struct RangeLock {
     volume: Arc<Volume>,
     /// The key of the ledger entry: the first id assigned on entry.
-    place: OperationId,
+    key: OperationId,
     /// The operation id of the first part; the other parts are numbered consecutively.
     first: OperationId,
     /// The number of parts that may still be sent under these ids.
     parts: AtomicUsize,
     /// Whether a part has waited for space. If so, the ids are released as soon as the other parts have finished.
-    was_put_off: AtomicBool,
+    was_deferred: AtomicBool,
 }
 
-impl LedgerPlace {
+impl RangeLock {
     /// Locks `range`, waiting for earlier overlapping writes. Also returns the time left until the IO deadline.
     ///
     /// # Errors
@@ -50,12 +50,12 @@ impl LedgerPlace {
         range: ByteRange,
         parts: usize,
     ) -> Result<(Arc<Self>, Duration), IoError> {
-        let allowed = volume.engine.patience.io_deadline;
-        let admission = volume.ledger.enter(range, parts, &volume.engine.operations);
-        let place = admission.first;
+        let allowed = volume.engine.timeouts.io_deadline;
+        let admission = volume.write_tracker.enter(range, parts, &volume.engine.operations);
+        let key = admission.first;
         let mut ticket =
-            Self { volume, place, first: place, parts: AtomicUsize::new(parts), was_put_off: AtomicBool::new(false) };
-        let Some(turn) = admission.turn else { return Ok((Arc::new(ticket), allowed)) };
+            Self { volume, key, first: key, parts: AtomicUsize::new(parts), was_deferred: AtomicBool::new(false) };
+        let Some(turn) = admission.unblocked else { return Ok((Arc::new(ticket), allowed)) };
         let started = Instant::now();
         // Only the timeout can fail: the sender lives as long as this ticket's ledger entry.
         if tokio::time::timeout(allowed, turn).await.is_err() {
@@ -64,84 +64,84 @@ impl LedgerPlace {
                 format_duration(allowed)
             )));
         }
-        ticket.first = ticket.volume.ledger.go_on(parts, &ticket.volume.engine.operations);
+        ticket.first = ticket.volume.write_tracker.reissue_ids(parts, &ticket.volume.engine.operations);
         Ok((Arc::new(ticket), allowed.saturating_sub(started.elapsed())))
     }
 
     /// Records that a part has stopped using its id.
-    fn over(&self) {
-        if self.parts.fetch_sub(1, Ordering::AcqRel) == 1 && self.was_put_off.load(Ordering::Acquire) {
-            self.volume.ledger.give_up(self.first);
+    fn finish_part(&self) {
+        if self.parts.fetch_sub(1, Ordering::AcqRel) == 1 && self.was_deferred.load(Ordering::Acquire) {
+            self.volume.write_tracker.release_ids(self.first);
         }
     }
 
     /// Records that a part waits for space. The part will resume under a new operation id.
-    fn put_off(&self) {
-        self.was_put_off.store(true, Ordering::Release);
-        self.over();
+    fn defer_part(&self) {
+        self.was_deferred.store(true, Ordering::Release);
+        self.finish_part();
     }
 }
 
-impl Drop for LedgerPlace {
+impl Drop for RangeLock {
     fn drop(&mut self) {
-        if self.first != self.place {
-            self.volume.ledger.give_up(self.first);
+        if self.first != self.key {
+            self.volume.write_tracker.release_ids(self.first);
         }
-        self.volume.ledger.leave(self.place);
+        self.volume.write_tracker.leave(self.key);
     }
 }
 
 /// The state of a part that was refused for lack of space. Each retry uses a new operation id.
 #[derive(Debug)]
-struct PutOff {
+struct DeferredPart {
     volume: Arc<Volume>,
     bytes: usize,
     /// The id of the current attempt; `None` between attempts.
     operation: Option<OperationId>,
 }
 
-impl PutOff {
-    fn of(volume: &Arc<Volume>, bytes: usize) -> Self {
-        volume.waiting_for_room.fetch_add(bytes, Ordering::Relaxed);
+impl DeferredPart {
+    fn new(volume: &Arc<Volume>, bytes: usize) -> Self {
+        volume.bytes_waiting_for_space.fetch_add(bytes, Ordering::Relaxed);
         Self { volume: Arc::clone(volume), bytes, operation: None }
     }
 
     fn wait(&mut self) {
         if let Some(operation) = self.operation.take() {
-            self.volume.ledger.give_up(operation);
+            self.volume.write_tracker.release_ids(operation);
         }
     }
 
-    fn go_on(&mut self) -> OperationId {
+    fn resume(&mut self) -> OperationId {
         let volume = &self.volume;
-        *self.operation.get_or_insert_with(|| volume.ledger.go_on(1, &volume.engine.operations))
+        *self.operation.get_or_insert_with(|| volume.write_tracker.reissue_ids(1, &volume.engine.operations))
     }
 }
 
-impl Drop for PutOff {
+impl Drop for DeferredPart {
     fn drop(&mut self) {
         self.wait();
-        self.volume.waiting_for_room.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.volume.bytes_waiting_for_space.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 /// One part of a write and the state of its attempts. If dropped with an unknown outcome, it spawns a fence.
 #[derive(Debug)]
-pub(super) struct PartOfWrite {
-    ticket: Arc<LedgerPlace>,
+pub(super) struct WritePart {
+    ticket: Arc<RangeLock>,
     part: Part,
     write: Write,
     /// The target of the attempt in flight.
     current: Option<Target>,
     /// The target of the latest earlier attempt that may have executed.
     unresolved: Option<Target>,
-    put_off: Option<PutOff>,
+    deferred: Option<DeferredPart>,
 }
 
-impl PartOfWrite {
+impl WritePart {
     /// Creates the `nth` part of a write. Its operation id is the write's first id plus `nth`.
     pub(super) fn new(
-        ticket: &Arc<LedgerPlace>,
+        ticket: &Arc<RangeLock>,
         nth: usize,
         part: Part,
         kind: WriteKind,
@@ -149,9 +149,9 @@ impl PartOfWrite {
         data: Bytes,
     ) -> Self {
         let operation = OperationId(ticket.first.0 + nth as u64);
-        let checksums = if data.is_empty() { Checksums::Bytes(0) } else { Checksums::of(part.offset, &data) };
+        let checksums = if data.is_empty() { Checksums::Bytes(0) } else { Checksums::compute(part.offset, &data) };
         let write = Write { operation, low_water: operation, kind, fua, checksums, data };
-        Self { ticket: Arc::clone(ticket), part, write, current: None, unresolved: None, put_off: None }
+        Self { ticket: Arc::clone(ticket), part, write, current: None, unresolved: None, deferred: None }
     }
 
     /// Sends the part, retrying until it succeeds, fails permanently or exceeds `allowed`.
@@ -161,25 +161,27 @@ impl PartOfWrite {
         let (chunk, fua, spec) = (self.part.chunk, self.write.fua, volume.spec());
         match answer {
             // The volume has since moved to another tree, which made the write durable.
-            Answer::Written(_) if chunk.vtree != spec.layout.vtree => Ok(()),
+            DeviceReply::Written(_) if chunk.vtree != spec.layout.vtree => Ok(()),
             // S14: the write is only in memory, so record its PG as dirty before the application gets the reply.
-            Answer::Written(memory) if spec.writeback && !fua => {
+            DeviceReply::Written(memory) if spec.writeback && !fua => {
                 // After a PG split both halves have the same volatility id, so it does not matter which one answered.
-                volume.acknowledged(spec.layout.group_of(chunk), memory).await
+                volume.record_unflushed(spec.layout.pg_for(chunk), memory).await
             }
-            Answer::Written(_) => Ok(()),
-            Answer::Read(_) | Answer::Allocation(_) | Answer::Zeros(_) | Answer::Flushed(_) | Answer::Done => {
-                Err(IoError::Failed("unexpected reply to a write".to_owned()))
-            }
+            DeviceReply::Written(_) => Ok(()),
+            DeviceReply::Read(_)
+            | DeviceReply::Allocation(_)
+            | DeviceReply::Zeros(_)
+            | DeviceReply::Flushed(_)
+            | DeviceReply::Done => Err(IoError::Failed("unexpected reply to a write".to_owned())),
         }
     }
 }
 
-impl Attempts for PartOfWrite {
+impl Attempts for WritePart {
     fn next(&mut self, target: Target) -> Operation {
         self.current = Some(target);
         self.part.chunk.vtree = target.vtree;
-        let low_water = self.ticket.volume.ledger.low_water().unwrap_or(self.write.operation);
+        let low_water = self.ticket.volume.write_tracker.low_water().unwrap_or(self.write.operation);
         Operation::Write(Write { low_water, ..self.write.clone() })
     }
 
@@ -187,7 +189,7 @@ impl Attempts for PartOfWrite {
         Some((self.write.operation, Rights::ReadWrite))
     }
 
-    fn outcome(&mut self, outcome: &Result<Answer, AttemptError>) {
+    fn record_outcome(&mut self, outcome: &Result<DeviceReply, AttemptError>) {
         let current = self.current.take();
         match outcome {
             Ok(_done) => self.unresolved = None,
@@ -196,44 +198,44 @@ impl Attempts for PartOfWrite {
         }
     }
 
-    fn put_off(&mut self) {
+    fn defer(&mut self) {
         // A part that may have executed keeps its id, so that the SDSs can deduplicate the retry.
         if self.unresolved.is_some() {
             return;
         }
-        if let Some(put_off) = &mut self.put_off {
+        if let Some(put_off) = &mut self.deferred {
             put_off.wait();
         } else {
-            self.put_off = Some(PutOff::of(&self.ticket.volume, self.write.data.len()));
-            self.ticket.put_off();
+            self.deferred = Some(DeferredPart::new(&self.ticket.volume, self.write.data.len()));
+            self.ticket.defer_part();
         }
     }
 
-    fn go_on(&mut self) {
-        if let Some(put_off) = &mut self.put_off {
-            self.write.operation = put_off.go_on();
+    fn resume(&mut self) {
+        if let Some(put_off) = &mut self.deferred {
+            self.write.operation = put_off.resume();
         }
     }
 }
 
-impl Drop for PartOfWrite {
+impl Drop for WritePart {
     fn drop(&mut self) {
-        let put_off = self.put_off.take();
+        let put_off = self.deferred.take();
         if let Some(target) = self.current.or(self.unresolved) {
             let runtime = self.ticket.volume.engine.runtime.clone();
             runtime.spawn(fence(Arc::clone(&self.ticket), self.part, target, put_off));
         } else if put_off.is_none() {
-            self.ticket.over();
+            self.ticket.finish_part();
         }
     }
 }
 
 /// Waits until an abandoned write can no longer execute at its target. Holds the range lock and the ids until then.
 async fn fence(
-    ticket: Arc<LedgerPlace>,
+    ticket: Arc<RangeLock>,
     part: Part,
     Target { pg, device, epoch, .. }: Target,
-    _own_operation: Option<PutOff>,
+    _own_operation: Option<DeferredPart>,
 ) {
     let (volume, part) = (&ticket.volume, Part { pg, ..part });
     info!(volume = volume.spec().name, pg = %part.pg, %device, %epoch, "a write was abandoned; fencing it");
@@ -244,11 +246,11 @@ async fn fence(
             break;
         }
         let request =
-            Request { auth: Arc::clone(&volume.auth), part, epoch, operation: Operation::Fence, own_token: None };
+            Request { auth: Arc::clone(&volume.auth), part, epoch, operation: Operation::Fence, operation_token: None };
         match volume.engine.link(device).send(request).await {
             Ok(_done) => break,
             Err(error) => debug!(%device, %error, "cannot fence the abandoned write yet; retrying"),
         }
-        tokio::time::sleep(FENCE_PAUSE).await;
+        tokio::time::sleep(FENCE_RETRY_DELAY).await;
     }
 }

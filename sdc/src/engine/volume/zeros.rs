@@ -15,13 +15,13 @@ use pflex_proto::ids::{ByteCount, ChunkIndex, DeviceId, OperationId};
 use pflex_proto::token::Rights;
 use tracing::debug;
 
-use super::super::link::{Answer, Operation};
+use super::super::link::{DeviceReply, Operation};
 use super::super::plan::Part;
-use super::write::{LedgerPlace, PartOfWrite};
-use super::{Attempts, Gate, PARTS_AT_ONCE, Target, Volume, VolumeBackend};
+use super::write::{RangeLock, WritePart};
+use super::{AdmissionControl, Attempts, MAX_CONCURRENT_PARTS, Target, Volume, VolumeBackend};
 use crate::block::{ByteRange, Durability, IoError};
 
-impl<G: Gate> VolumeBackend<G> {
+impl<G: AdmissionControl> VolumeBackend<G> {
     /// Zeroes a range by punching holes. Like [`Self::change`], but skips chunks that are already zeros, queried in
     /// batches.
     pub(super) async fn zero(
@@ -33,8 +33,8 @@ impl<G: Gate> VolumeBackend<G> {
     ) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (ticket, allowed) = LedgerPlace::enter(Arc::clone(volume), range, count).await?;
-            self.gate.pass(0).await?;
+            let (ticket, allowed) = RangeLock::enter(Arc::clone(volume), range, count).await?;
+            self.gate.admit(0).await?;
             let mut parts = parts.enumerate();
             loop {
                 let some: Vec<_> = parts.by_ref().take(MAX_ZEROS_CHUNKS as usize).collect();
@@ -43,12 +43,12 @@ impl<G: Gate> VolumeBackend<G> {
                 let asked = Instant::now();
                 // The range lock excludes this client's overlapping writes, so a chunk found to be zeros counts as
                 // zeroed.
-                let zeros = Zeros::find(volume, chunks, some.iter().map(|(_, part)| *part), allowed).await;
+                let zeros = ZeroChunks::find(volume, chunks, some.iter().map(|(_, part)| *part), allowed).await;
                 let allowed = allowed.saturating_sub(asked.elapsed());
-                let others = some.into_iter().filter(|(_, part)| !zeros.has(part.chunk.index));
+                let others = some.into_iter().filter(|(_, part)| !zeros.contains(part.chunk.index));
                 let fua = durability == Durability::Stable;
-                let write = |(nth, part)| PartOfWrite::new(&ticket, nth, part, kind, fua, Bytes::new()).run(allowed);
-                let writes = stream::iter(others.map(write)).buffer_unordered(PARTS_AT_ONCE);
+                let write = |(nth, part)| WritePart::new(&ticket, nth, part, kind, fua, Bytes::new()).run(allowed);
+                let writes = stream::iter(others.map(write)).buffer_unordered(MAX_CONCURRENT_PARTS);
                 writes.try_for_each(|()| future::ready(Ok(()))).await?;
             }
         };
@@ -59,12 +59,12 @@ impl<G: Gate> VolumeBackend<G> {
 
 /// Chunks that are known to be zeros.
 #[derive(Debug)]
-struct Zeros {
+struct ZeroChunks {
     first: ChunkIndex,
     found: Vec<bool>,
 }
 
-impl Zeros {
+impl ZeroChunks {
     /// Queries which chunks of `parts` are zeros. The parts are sorted and lie within `first..=last`.
     async fn find(
         volume: &Volume,
@@ -84,14 +84,14 @@ impl Zeros {
             }
         }
         let questions = asked.into_values().map(|part| async move {
-            let mut asking = Asking((last.0 - part.chunk.index.0 + 1) as u32);
+            let mut asking = ZerosAttempts((last.0 - part.chunk.index.0 + 1) as u32);
             (part.chunk.index, volume.attempt(part, allowed, &mut asking).await)
         });
         let mut zeros = Self { first, found: vec![false; (last.0 - first.0 + 1) as usize] };
         for (from, answer) in future::join_all(questions).await {
             match answer {
-                Ok(Answer::Zeros(reply)) => {
-                    reply.iter().for_each(|nth| zeros.note(ChunkIndex(from.0 + u64::from(nth))));
+                Ok(DeviceReply::Zeros(reply)) => {
+                    reply.iter().for_each(|nth| zeros.insert(ChunkIndex(from.0 + u64::from(nth))));
                 }
                 // Ignore the failure: these chunks are written, and the writes report any lasting error.
                 other => debug!(volume = %volume.id, ?other, "cannot query which chunks are already zeros"),
@@ -100,25 +100,25 @@ impl Zeros {
         zeros
     }
 
-    fn place(&self, chunk: ChunkIndex) -> Option<usize> {
+    fn index_of(&self, chunk: ChunkIndex) -> Option<usize> {
         usize::try_from(chunk.0.checked_sub(self.first.0)?).ok()
     }
 
-    fn has(&self, chunk: ChunkIndex) -> bool {
-        self.place(chunk).and_then(|nth| self.found.get(nth)).is_some_and(|zeros| *zeros)
+    fn contains(&self, chunk: ChunkIndex) -> bool {
+        self.index_of(chunk).and_then(|nth| self.found.get(nth)).is_some_and(|zeros| *zeros)
     }
 
-    fn note(&mut self, chunk: ChunkIndex) {
-        if let Some(zeros) = self.place(chunk).and_then(|nth| self.found.get_mut(nth)) {
+    fn insert(&mut self, chunk: ChunkIndex) {
+        if let Some(zeros) = self.index_of(chunk).and_then(|nth| self.found.get_mut(nth)) {
             *zeros = true;
         }
     }
 }
 
 /// The attempts of a zeros query for this many chunks. The query is idempotent.
-struct Asking(u32);
+struct ZerosAttempts(u32);
 
-impl Attempts for Asking {
+impl Attempts for ZerosAttempts {
     fn next(&mut self, _target: Target) -> Operation {
         Operation::Zeros(self.0)
     }

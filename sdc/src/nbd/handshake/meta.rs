@@ -15,9 +15,9 @@ pub struct MetaRequest {
     /// The export; empty means the default one.
     pub name: String,
     /// `true` for SET_META_CONTEXT, `false` for LIST_META_CONTEXT.
-    pub(super) sets: bool,
+    pub(super) is_set: bool,
     /// Whether the queries match `base:allocation`.
-    pub(super) finds_allocation: bool,
+    pub(super) matches_allocation: bool,
     /// The snapshot that the first query for `pflex:since:` names.
     pub since: Option<String>,
     /// The id of that snapshot, once the driver has looked it up.
@@ -30,22 +30,22 @@ pub struct MetaRequest {
 /// A query with an unknown namespace or leaf name matches nothing. So does a query without a namespace: the
 /// specification allows refusing it, but other servers accept it.
 pub(super) fn parse(kind: u32, data: &mut BytesMut) -> Option<MetaRequest> {
-    let sets = kind == option::SET_META_CONTEXT;
-    let name = counted(data)?;
+    let is_set = kind == option::SET_META_CONTEXT;
+    let name = length_prefixed_string(data)?;
     let count = data.try_get_u32().ok()?;
     // With no queries, LIST returns all contexts and SET selects none.
-    let mut finds_allocation = count == 0 && !sets;
+    let mut matches_allocation = count == 0 && !is_set;
     let mut since = None;
     for _ in 0..count {
-        let query = counted(data)?;
+        let query = length_prefixed_string(data)?;
         // The `base:` wildcard is valid only for LIST.
-        finds_allocation |= query == BASE_ALLOCATION || (query == BASE && !sets);
+        matches_allocation |= query == BASE_ALLOCATION || (query == BASE && !is_set);
         since = since.or_else(|| query.strip_prefix(SINCE).map(str::to_owned));
     }
-    data.is_empty().then_some(MetaRequest { name, sets, finds_allocation, since, base: None })
+    data.is_empty().then_some(MetaRequest { name, is_set, matches_allocation, since, base: None })
 }
 
-fn counted(data: &mut BytesMut) -> Option<String> {
+fn length_prefixed_string(data: &mut BytesMut) -> Option<String> {
     let length = data.try_get_u32().ok()? as usize;
     if length > data.len() {
         return None;

@@ -25,11 +25,11 @@ const OPTION_HEADER: usize = 16;
 pub enum Event {
     /// Read more input.
     NeedInput,
-    /// Call [`Handshake::listed`] for each batch of exports, then [`Handshake::list_ends`].
+    /// Call [`Handshake::reply_list`] for each batch of exports, then [`Handshake::finish_list`].
     List,
-    /// Answer with [`Handshake::found`].
+    /// Answer with [`Handshake::reply_meta`].
     Meta(MetaRequest),
-    /// Answer with [`Handshake::opened`].
+    /// Answer with [`Handshake::reply_open`].
     Open(OpenRequest),
     /// Send the output, upgrade the stream to TLS, and continue the handshake.
     StartTls,
@@ -42,11 +42,11 @@ pub enum Event {
 pub enum Tls {
     /// NOTLS: STARTTLS is refused.
     #[default]
-    No,
+    Disabled,
     /// FORCEDTLS: only STARTTLS and ABORT are accepted until TLS has started.
     Forced,
     /// TLS has started.
-    Begun,
+    Started,
 }
 
 /// A client's INFO, GO or EXPORT_NAME request for an export.
@@ -54,12 +54,12 @@ pub enum Tls {
 pub struct OpenRequest {
     /// The export name; empty means the default export.
     pub name: String,
-    how: How,
+    option: OpenOption,
     requests: Vec<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum How {
+enum OpenOption {
     Info,
     Go,
     ExportName,
@@ -68,13 +68,13 @@ enum How {
 impl OpenRequest {
     /// Whether success leads to the transmission phase.
     pub const fn enters_transmission(&self) -> bool {
-        !matches!(self.how, How::Info)
+        !matches!(self.option, OpenOption::Info)
     }
 }
 
 /// The options negotiated in the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Agreed {
+pub struct NegotiatedOptions {
     /// The form of requests and replies.
     pub mode: Mode,
     /// Whether BLOCK_STATUS reports `base:allocation`.
@@ -117,8 +117,8 @@ impl Handshake {
     }
 
     /// Returns the options negotiated so far; final once an export is opened for transmission.
-    pub const fn agreed(&self) -> Agreed {
-        Agreed { mode: self.mode, allocation: self.allocation, since: self.since }
+    pub const fn agreed(&self) -> NegotiatedOptions {
+        NegotiatedOptions { mode: self.mode, allocation: self.allocation, since: self.since }
     }
 
     /// Processes input until the driver must act.
@@ -161,7 +161,9 @@ impl Handshake {
         }
         match kind {
             option::EXPORT_NAME => match string(data).filter(|_name| self.mode != Mode::Extended) {
-                Some(name) => Some(Event::Open(OpenRequest { name, how: How::ExportName, requests: Vec::new() })),
+                Some(name) => {
+                    Some(Event::Open(OpenRequest { name, option: OpenOption::ExportName, requests: Vec::new() }))
+                }
                 // There is no error reply to this option.
                 None => Some(Event::Close),
             },
@@ -217,11 +219,11 @@ impl Handshake {
     /// Handles STARTTLS. Discards the options negotiated in plaintext, which an attacker may have injected.
     fn start_tls(&mut self, output: &mut BytesMut) -> Option<Event> {
         match self.tls {
-            Tls::No => refuse(output, option::STARTTLS, rep::ERR_UNSUP, "TLS is not configured"),
-            Tls::Begun => refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS is already active"),
+            Tls::Disabled => refuse(output, option::STARTTLS, rep::ERR_UNSUP, "TLS is not configured"),
+            Tls::Started => refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS is already active"),
             Tls::Forced => {
                 reply(output, option::STARTTLS, rep::ACK, &[]);
-                (self.tls, self.mode, self.chosen) = (Tls::Begun, Mode::Simple, None);
+                (self.tls, self.mode, self.chosen) = (Tls::Started, Mode::Simple, None);
                 return Some(Event::StartTls);
             }
         }
@@ -261,26 +263,31 @@ impl Handshake {
     }
 
     /// Answers [`Event::Meta`], given the result of looking up the export.
-    pub fn found(&mut self, request: &MetaRequest, outcome: Result<&ExportInfo, &OpenError>, output: &mut BytesMut) {
-        let kind = if request.sets { option::SET_META_CONTEXT } else { option::LIST_META_CONTEXT };
+    pub fn reply_meta(
+        &mut self,
+        request: &MetaRequest,
+        outcome: Result<&ExportInfo, &OpenError>,
+        output: &mut BytesMut,
+    ) {
+        let kind = if request.is_set { option::SET_META_CONTEXT } else { option::LIST_META_CONTEXT };
         let export = match outcome {
             Ok(export) => export,
             Err(error) => return refuse_open(output, kind, error),
         };
-        let allocation = request.finds_allocation.then(|| (BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned()));
+        let allocation = request.matches_allocation.then(|| (BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned()));
         let since = request.base.and(request.since.as_ref()).map(|snapshot| (SINCE_ID, format!("{SINCE}{snapshot}")));
         for (id, name) in allocation.into_iter().chain(since) {
-            let id = if request.sets { id } else { 0 };
+            let id = if request.is_set { id } else { 0 };
             reply(output, kind, rep::META_CONTEXT, &[&id.to_be_bytes(), name.as_bytes()].concat());
         }
-        if request.sets {
+        if request.is_set {
             self.chosen = Some(MetaRequest { name: export.name.clone(), ..request.clone() });
         }
         reply(output, kind, rep::ACK, &[]);
     }
 
     /// Adds exports to the answer of [`Event::List`].
-    pub fn listed(&self, exports: &[ExportSummary], output: &mut BytesMut) {
+    pub fn reply_list(&self, exports: &[ExportSummary], output: &mut BytesMut) {
         for export in exports {
             let mut data = BytesMut::with_capacity(4 + export.name.len() + export.description.len());
             data.put_u32(export.name.len() as u32);
@@ -291,7 +298,7 @@ impl Handshake {
     }
 
     /// Ends the answer to [`Event::List`].
-    pub fn list_ends(&self, output: &mut BytesMut) {
+    pub fn finish_list(&self, output: &mut BytesMut) {
         reply(output, option::LIST, rep::ACK, &[]);
     }
 
@@ -300,22 +307,22 @@ impl Handshake {
     ///
     /// # Errors
     /// If the export of an EXPORT_NAME request cannot be opened: the connection must be closed.
-    pub fn opened(
+    pub fn reply_open(
         &mut self,
         request: &OpenRequest,
         outcome: Result<&ExportInfo, &OpenError>,
         output: &mut BytesMut,
     ) -> Result<(), Violation> {
         let chosen = self.chosen.as_ref().filter(|chosen| outcome.is_ok_and(|export| chosen.name == export.name));
-        (self.allocation, self.since) = chosen.map_or((false, None), |chosen| (chosen.finds_allocation, chosen.base));
-        let kind = match request.how {
-            How::ExportName => return self.opened_by_name(outcome.ok(), output),
-            How::Info => option::INFO,
-            How::Go => option::GO,
+        (self.allocation, self.since) = chosen.map_or((false, None), |chosen| (chosen.matches_allocation, chosen.base));
+        let kind = match request.option {
+            OpenOption::ExportName => return self.reply_export_name(outcome.ok(), output),
+            OpenOption::Info => option::INFO,
+            OpenOption::Go => option::GO,
         };
         match outcome {
             Ok(export) => {
-                self.tell(kind, export, &request.requests, output);
+                self.write_info(kind, export, &request.requests, output);
                 reply(output, kind, rep::ACK, &[]);
             }
             Err(error) => refuse_open(output, kind, error),
@@ -323,7 +330,7 @@ impl Handshake {
         Ok(())
     }
 
-    fn opened_by_name(&mut self, export: Option<&ExportInfo>, output: &mut BytesMut) -> Result<(), Violation> {
+    fn reply_export_name(&mut self, export: Option<&ExportInfo>, output: &mut BytesMut) -> Result<(), Violation> {
         let export = export.ok_or(Violation::ExportName)?;
         output.put_u64(export.size.0);
         output.put_u16(transmission_flags(export, self.mode));
@@ -334,7 +341,7 @@ impl Handshake {
     }
 
     /// Writes the INFO replies: always EXPORT and BLOCK_SIZE, and NAME and DESCRIPTION if requested.
-    fn tell(&self, kind: u32, export: &ExportInfo, requests: &[u16], output: &mut BytesMut) {
+    fn write_info(&self, kind: u32, export: &ExportInfo, requests: &[u16], output: &mut BytesMut) {
         let mut data = BytesMut::new();
         data.put_u16(info::EXPORT);
         data.put_u64(export.size.0);
@@ -371,7 +378,7 @@ fn open_request(kind: u32, data: &mut BytesMut) -> Option<OpenRequest> {
         return None;
     }
     let requests = (0..count).map(|_| data.get_u16()).collect();
-    Some(OpenRequest { name, how: if kind == option::GO { How::Go } else { How::Info }, requests })
+    Some(OpenRequest { name, option: if kind == option::GO { OpenOption::Go } else { OpenOption::Info }, requests })
 }
 
 /// Parses a string as the specification defines it: UTF-8 without NUL, at most 4,096 bytes.

@@ -40,7 +40,7 @@ struct Conversation {
 impl Conversation {
     /// Starts a handshake and advances it past the greeting and the client's flags.
     fn with_flags(flags: u16) -> Self {
-        Self::with_tls(Tls::No, flags)
+        Self::with_tls(Tls::Disabled, flags)
     }
 
     fn with_tls(tls: Tls, flags: u16) -> Self {
@@ -62,20 +62,20 @@ impl Conversation {
             match self.handshake.advance(&mut self.input, &mut self.output)? {
                 Event::List => {
                     let list = [ExportSummary { name: DEMO.into(), description: "a volume".into() }];
-                    self.handshake.listed(&list, &mut self.output);
-                    self.handshake.list_ends(&mut self.output);
+                    self.handshake.reply_list(&list, &mut self.output);
+                    self.handshake.finish_list(&mut self.output);
                 }
                 Event::Meta(request) => {
                     let unknown = OpenError::Unknown { name: request.name.clone() };
                     let export = demo();
                     let outcome = if [DEMO, ""].contains(&&*request.name) { Ok(&export) } else { Err(&unknown) };
-                    self.handshake.found(&request, outcome, &mut self.output);
+                    self.handshake.reply_meta(&request, outcome, &mut self.output);
                 }
                 Event::Open(request) => {
                     let unknown = OpenError::Unknown { name: request.name.clone() };
                     let export = demo();
                     let outcome = if [DEMO, ""].contains(&&*request.name) { Ok(&export) } else { Err(&unknown) };
-                    self.handshake.opened(&request, outcome, &mut self.output)?;
+                    self.handshake.reply_open(&request, outcome, &mut self.output)?;
                     if outcome.is_ok() && request.enters_transmission() {
                         return Ok((Event::Open(request), self.output.split().to_vec()));
                     }
@@ -110,7 +110,7 @@ fn kinds(replies: &[(u32, Vec<u8>)]) -> Vec<u32> {
 #[test]
 fn the_greeting_offers_fixed_newstyle_and_no_zeroes() {
     let mut output = BytesMut::new();
-    Handshake::begin(Tls::No, &mut output);
+    Handshake::begin(Tls::Disabled, &mut output);
     assert_eq!(&output[..], b"NBDMAGICIHAVEOPT\0\x03");
 }
 
@@ -121,40 +121,40 @@ fn unknown_client_flags_drop_the_connection() {
 
 #[test]
 fn go_tells_export_and_block_size_and_enters_transmission() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     let (event, answer) =
-        talk.send(&option_bytes(option::GO, &go_data(DEMO, &[info::NAME, info::DESCRIPTION]))).unwrap();
+        dialogue.send(&option_bytes(option::GO, &go_data(DEMO, &[info::NAME, info::DESCRIPTION]))).unwrap();
     assert!(matches!(event, Event::Open(_)));
-    let told = replies(option::GO, &answer);
-    assert_eq!(kinds(&told), [rep::INFO, rep::INFO, rep::INFO, rep::INFO, rep::ACK]);
-    let mut export = &told[0].1[..];
+    let received = replies(option::GO, &answer);
+    assert_eq!(kinds(&received), [rep::INFO, rep::INFO, rep::INFO, rep::INFO, rep::ACK]);
+    let mut export = &received[0].1[..];
     assert_eq!((export.get_u16(), export.get_u64()), (info::EXPORT, 1 << 30));
     assert_eq!(export.get_u16() & (transmission::HAS_FLAGS | transmission::READ_ONLY), transmission::HAS_FLAGS);
-    let mut sizes = &told[1].1[..];
+    let mut sizes = &received[1].1[..];
     assert_eq!(
         (sizes.get_u16(), sizes.get_u32(), sizes.get_u32(), sizes.get_u32()),
         (info::BLOCK_SIZE, 1, 4096, 32 << 20)
     );
-    assert_eq!(told[2].1, [&info::NAME.to_be_bytes()[..], b"demo"].concat());
-    assert_eq!(told[3].1, [&info::DESCRIPTION.to_be_bytes()[..], b"a volume"].concat());
+    assert_eq!(received[2].1, [&info::NAME.to_be_bytes()[..], b"demo"].concat());
+    assert_eq!(received[3].1, [&info::DESCRIPTION.to_be_bytes()[..], b"a volume"].concat());
 }
 
 #[test]
 fn the_empty_name_is_the_default_export() {
-    let told = Conversation::begin().ask(option::INFO, &go_data("", &[info::NAME]));
-    assert_eq!(told[2].1[2..], *b"demo");
+    let received = Conversation::begin().ask(option::INFO, &go_data("", &[info::NAME]));
+    assert_eq!(received[2].1[2..], *b"demo");
 }
 
 #[test]
 fn info_of_an_unknown_export_is_err_unknown_and_haggling_goes_on() {
-    let mut talk = Conversation::begin();
-    assert_eq!(kinds(&talk.ask(option::GO, &go_data("other", &[]))), [rep::ERR_UNKNOWN]);
-    assert_eq!(kinds(&talk.ask(option::INFO, &go_data(DEMO, &[]))), [rep::INFO, rep::INFO, rep::ACK]);
+    let mut dialogue = Conversation::begin();
+    assert_eq!(kinds(&dialogue.ask(option::GO, &go_data("other", &[]))), [rep::ERR_UNKNOWN]);
+    assert_eq!(kinds(&dialogue.ask(option::INFO, &go_data(DEMO, &[]))), [rep::INFO, rep::INFO, rep::ACK]);
 }
 
 #[test]
 fn malformed_go_is_err_invalid() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     let good = go_data(DEMO, &[info::NAME]);
     let longer = [&good[..], &[0]].concat();
     let name_beyond_end = 100u32.to_be_bytes();
@@ -162,7 +162,7 @@ fn malformed_go_is_err_invalid() {
     let not_utf8 = [&2u32.to_be_bytes()[..], &[0xff, 0xfe, 0, 0]].concat();
     let too_long = go_data(&"x".repeat(MAXIMUM_STRING + 1), &[]);
     for bad in [&good[..good.len() - 1], &longer, &name_beyond_end, &[], &with_nul, &not_utf8, &too_long] {
-        assert_eq!(kinds(&talk.ask(option::GO, bad)), [rep::ERR_INVALID], "{bad:?}");
+        assert_eq!(kinds(&dialogue.ask(option::GO, bad)), [rep::ERR_INVALID], "{bad:?}");
     }
 }
 
@@ -182,23 +182,25 @@ fn export_name_of_an_unknown_export_terminates_the_session() {
 
 #[test]
 fn list_names_all_exports_and_refuses_data() {
-    let mut talk = Conversation::begin();
-    let listed = talk.ask(option::LIST, &[]);
+    let mut dialogue = Conversation::begin();
+    let listed = dialogue.ask(option::LIST, &[]);
     assert_eq!(listed[0], (rep::SERVER, [&4u32.to_be_bytes()[..], b"demoa volume"].concat()));
     assert_eq!(kinds(&listed), [rep::SERVER, rep::ACK]);
-    assert_eq!(kinds(&talk.ask(option::LIST, b"x")), [rep::ERR_INVALID]);
+    assert_eq!(kinds(&dialogue.ask(option::LIST, b"x")), [rep::ERR_INVALID]);
 }
 
 #[test]
 fn structured_replies_are_agreed_on_and_bring_the_df_flag() {
-    let mut talk = Conversation::begin();
-    let df = |told: &[(u32, Vec<u8>)]| u16::from_be_bytes([told[0].1[10], told[0].1[11]]) & transmission::SEND_DF != 0;
-    assert!(!df(&talk.ask(option::INFO, &go_data(DEMO, &[]))));
-    assert_eq!(kinds(&talk.ask(option::STRUCTURED_REPLY, b"x")), [rep::ERR_INVALID]);
-    assert_eq!(talk.handshake.agreed().mode, Mode::Simple);
-    assert_eq!(kinds(&talk.ask(option::STRUCTURED_REPLY, &[])), [rep::ACK]);
-    assert!(df(&talk.ask(option::INFO, &go_data(DEMO, &[]))));
-    assert_eq!(talk.handshake.agreed().mode, Mode::Structured);
+    let mut dialogue = Conversation::begin();
+    let df = |received: &[(u32, Vec<u8>)]| {
+        u16::from_be_bytes([received[0].1[10], received[0].1[11]]) & transmission::SEND_DF != 0
+    };
+    assert!(!df(&dialogue.ask(option::INFO, &go_data(DEMO, &[]))));
+    assert_eq!(kinds(&dialogue.ask(option::STRUCTURED_REPLY, b"x")), [rep::ERR_INVALID]);
+    assert_eq!(dialogue.handshake.agreed().mode, Mode::Simple);
+    assert_eq!(kinds(&dialogue.ask(option::STRUCTURED_REPLY, &[])), [rep::ACK]);
+    assert!(df(&dialogue.ask(option::INFO, &go_data(DEMO, &[]))));
+    assert_eq!(dialogue.handshake.agreed().mode, Mode::Structured);
 }
 
 #[test]
@@ -209,39 +211,39 @@ fn abort_is_acknowledged_and_closes_even_with_data() {
 
 #[test]
 fn options_not_spoken_are_err_unsup_and_the_next_one_is_parsed() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     for kind in [option::STARTTLS, 4, 0, 77, u32::MAX] {
-        assert_eq!(kinds(&talk.ask(kind, &[])), [rep::ERR_UNSUP]);
+        assert_eq!(kinds(&dialogue.ask(kind, &[])), [rep::ERR_UNSUP]);
     }
     for kind in [4, 12, 77] {
-        assert_eq!(kinds(&talk.ask(kind, b"some data")), [rep::ERR_UNSUP]);
+        assert_eq!(kinds(&dialogue.ask(kind, b"some data")), [rep::ERR_UNSUP]);
     }
-    assert_eq!(kinds(&talk.ask(option::STARTTLS, b"x")), [rep::ERR_INVALID]);
-    assert_eq!(kinds(&talk.ask(option::LIST, &[])), [rep::SERVER, rep::ACK]);
+    assert_eq!(kinds(&dialogue.ask(option::STARTTLS, b"x")), [rep::ERR_INVALID]);
+    assert_eq!(kinds(&dialogue.ask(option::LIST, &[])), [rep::SERVER, rep::ACK]);
 }
 
 #[test]
 fn an_oversized_option_closes_without_waiting_for_its_data() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     let header = &option_bytes(option::GO, &[])[..12];
-    let outcome = talk.send(&[header, &u32::MAX.to_be_bytes()].concat());
+    let outcome = dialogue.send(&[header, &u32::MAX.to_be_bytes()].concat());
     assert_eq!(outcome, Err(Violation::OptionLength { option: option::GO, length: u32::MAX }));
-    assert_eq!(kinds(&replies(option::GO, &talk.output)), [rep::ERR_TOO_BIG]);
+    assert_eq!(kinds(&replies(option::GO, &dialogue.output)), [rep::ERR_TOO_BIG]);
 }
 
 #[test]
 fn an_option_that_is_too_long_is_skipped_and_the_next_one_is_parsed() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     let long = option_bytes(option::GO, &vec![b'x'; MAXIMUM_OPTION_LENGTH as usize + 1]);
-    let (_, answer) = talk.send(&[&long[..], &option_bytes(option::LIST, &[])].concat()).unwrap();
+    let (_, answer) = dialogue.send(&[&long[..], &option_bytes(option::LIST, &[])].concat()).unwrap();
     assert_eq!(kinds(&replies(option::GO, &answer[..20 + 22])), [rep::ERR_TOO_BIG]);
     assert_eq!(kinds(&replies(option::LIST, &answer[20 + 22..])), [rep::SERVER, rep::ACK]);
     // Also when the option arrives in pieces. An oversized EXPORT_NAME has no error reply.
-    talk.send(&long[..1000]).unwrap();
-    talk.send(&long[1000..]).unwrap();
-    assert_eq!(kinds(&talk.ask(option::LIST, &[])), [rep::SERVER, rep::ACK]);
+    dialogue.send(&long[..1000]).unwrap();
+    dialogue.send(&long[1000..]).unwrap();
+    assert_eq!(kinds(&dialogue.ask(option::LIST, &[])), [rep::SERVER, rep::ACK]);
     let name = option_bytes(option::EXPORT_NAME, &vec![b'x'; MAXIMUM_OPTION_LENGTH as usize + 1]);
-    assert!(talk.send(&name).is_err());
+    assert!(dialogue.send(&name).is_err());
 }
 
 fn meta_data(name: &str, queries: &[&str]) -> Vec<u8> {
@@ -256,14 +258,14 @@ fn meta_data(name: &str, queries: &[&str]) -> Vec<u8> {
 }
 
 fn structured() -> Conversation {
-    let mut talk = Conversation::begin();
-    talk.ask(option::STRUCTURED_REPLY, &[]);
-    talk
+    let mut dialogue = Conversation::begin();
+    dialogue.ask(option::STRUCTURED_REPLY, &[]);
+    dialogue
 }
 
 /// Returns the metadata contexts in a reply, which must end with ACK.
-fn contexts(told: &[(u32, Vec<u8>)]) -> Vec<(u32, String)> {
-    let (last, named) = told.split_last().unwrap();
+fn contexts(received: &[(u32, Vec<u8>)]) -> Vec<(u32, String)> {
+    let (last, named) = received.split_last().unwrap();
     assert_eq!(*last, (rep::ACK, vec![]));
     let named = named.iter().map(|(kind, data)| {
         assert_eq!(*kind, rep::META_CONTEXT);
@@ -274,56 +276,57 @@ fn contexts(told: &[(u32, Vec<u8>)]) -> Vec<(u32, String)> {
 
 #[test]
 fn list_meta_context_without_queries_returns_all_contexts_with_id_zero() {
-    let told = structured().ask(option::LIST_META_CONTEXT, &meta_data(DEMO, &[]));
-    assert_eq!(contexts(&told), [(0, BASE_ALLOCATION.to_owned())]);
+    let received = structured().ask(option::LIST_META_CONTEXT, &meta_data(DEMO, &[]));
+    assert_eq!(contexts(&received), [(0, BASE_ALLOCATION.to_owned())]);
 }
 
 #[test]
 fn list_meta_context_takes_the_base_wildcard_and_exact_names() {
-    let mut talk = structured();
+    let mut dialogue = structured();
     for queries in
         [&["base:"][..], &["base:allocation"], &["x-other:", "base:allocation"], &["base:", "base:allocation"]]
     {
-        let told = talk.ask(option::LIST_META_CONTEXT, &meta_data(DEMO, queries));
-        assert_eq!(contexts(&told), [(0, BASE_ALLOCATION.to_owned())], "{queries:?}");
+        let received = dialogue.ask(option::LIST_META_CONTEXT, &meta_data(DEMO, queries));
+        assert_eq!(contexts(&received), [(0, BASE_ALLOCATION.to_owned())], "{queries:?}");
     }
 }
 
 #[test]
 fn unknown_namespaces_and_leaf_names_are_ignored_and_end_in_ack() {
-    let mut talk = structured();
+    let mut dialogue = structured();
     for kind in [option::LIST_META_CONTEXT, option::SET_META_CONTEXT] {
-        let told = talk.ask(kind, &meta_data(DEMO, &["x-unknown:thing", "base", "base:other", "qemu:dirty-bitmap:b"]));
-        assert_eq!(contexts(&told), []);
+        let received =
+            dialogue.ask(kind, &meta_data(DEMO, &["x-unknown:thing", "base", "base:other", "qemu:dirty-bitmap:b"]));
+        assert_eq!(contexts(&received), []);
     }
 }
 
 #[test]
 fn set_meta_context_ignores_the_wildcard_and_without_queries_selects_none() {
-    let mut talk = structured();
+    let mut dialogue = structured();
     for queries in [&["base:"][..], &[]] {
-        assert_eq!(contexts(&talk.ask(option::SET_META_CONTEXT, &meta_data(DEMO, queries))), []);
+        assert_eq!(contexts(&dialogue.ask(option::SET_META_CONTEXT, &meta_data(DEMO, queries))), []);
     }
 }
 
 #[test]
 fn set_meta_context_selects_by_exact_name_with_an_id() {
-    let mut talk = structured();
-    let told = talk.ask(option::SET_META_CONTEXT, &meta_data(DEMO, &["base:allocation", "base:allocation"]));
-    assert_eq!(contexts(&told), [(BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned())], "once, each id is unique");
-    talk.send(&option_bytes(option::GO, &go_data(DEMO, &[]))).unwrap();
-    assert!(talk.handshake.agreed().allocation);
+    let mut dialogue = structured();
+    let received = dialogue.ask(option::SET_META_CONTEXT, &meta_data(DEMO, &["base:allocation", "base:allocation"]));
+    assert_eq!(contexts(&received), [(BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned())], "once, each id is unique");
+    dialogue.send(&option_bytes(option::GO, &go_data(DEMO, &[]))).unwrap();
+    assert!(dialogue.handshake.agreed().allocation);
 }
 
 #[test]
 fn the_contexts_of_the_last_set_hold_also_when_it_failed_and_only_for_its_export() {
     let select = meta_data(DEMO, &["base:allocation"]);
     let agreed = |second: &[u8]| {
-        let mut talk = structured();
-        talk.ask(option::SET_META_CONTEXT, &select);
-        talk.ask(option::SET_META_CONTEXT, second);
-        talk.send(&option_bytes(option::GO, &go_data(DEMO, &[]))).unwrap();
-        talk.handshake.agreed().allocation
+        let mut dialogue = structured();
+        dialogue.ask(option::SET_META_CONTEXT, &select);
+        dialogue.ask(option::SET_META_CONTEXT, second);
+        dialogue.send(&option_bytes(option::GO, &go_data(DEMO, &[]))).unwrap();
+        dialogue.handshake.agreed().allocation
     };
     assert!(agreed(&select));
     assert!(agreed(&meta_data("", &["base:allocation"])), "the default export is this one");
@@ -334,73 +337,73 @@ fn the_contexts_of_the_last_set_hold_also_when_it_failed_and_only_for_its_export
 
 #[test]
 fn meta_contexts_of_an_unknown_export_are_err_unknown() {
-    let mut talk = structured();
+    let mut dialogue = structured();
     for kind in [option::LIST_META_CONTEXT, option::SET_META_CONTEXT] {
-        assert_eq!(kinds(&talk.ask(kind, &meta_data("other", &["base:allocation"]))), [rep::ERR_UNKNOWN]);
+        assert_eq!(kinds(&dialogue.ask(kind, &meta_data("other", &["base:allocation"]))), [rep::ERR_UNKNOWN]);
     }
 }
 
 #[test]
 fn syntactically_invalid_meta_context_requests_are_err_invalid() {
-    let mut talk = structured();
+    let mut dialogue = structured();
     let good = meta_data(DEMO, &["base:allocation"]);
     let mut many = meta_data(DEMO, &[]);
     many[8..12].copy_from_slice(&u32::MAX.to_be_bytes());
     for bad in [&good[..good.len() - 1], &[&good[..], b"x"].concat(), &[], &many] {
         for kind in [option::LIST_META_CONTEXT, option::SET_META_CONTEXT] {
-            assert_eq!(kinds(&talk.ask(kind, bad)), [rep::ERR_INVALID], "{bad:?}");
+            assert_eq!(kinds(&dialogue.ask(kind, bad)), [rep::ERR_INVALID], "{bad:?}");
         }
     }
 }
 
 #[test]
 fn set_meta_context_before_structured_replies_is_err_invalid() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     let data = meta_data(DEMO, &["base:allocation"]);
-    assert_eq!(kinds(&talk.ask(option::SET_META_CONTEXT, &data)), [rep::ERR_INVALID]);
-    assert_eq!(contexts(&talk.ask(option::LIST_META_CONTEXT, &data)).len(), 1, "a list is harmless");
+    assert_eq!(kinds(&dialogue.ask(option::SET_META_CONTEXT, &data)), [rep::ERR_INVALID]);
+    assert_eq!(contexts(&dialogue.ask(option::LIST_META_CONTEXT, &data)).len(), 1, "a list is harmless");
 }
 
 #[test]
 fn extended_headers_take_precedence_over_structured_replies() {
-    let mut talk = structured();
-    assert_eq!(kinds(&talk.ask(option::EXTENDED_HEADERS, b"x")), [rep::ERR_INVALID]);
-    assert_eq!(kinds(&talk.ask(option::EXTENDED_HEADERS, &[])), [rep::ACK]);
-    assert_eq!(kinds(&talk.ask(option::STRUCTURED_REPLY, &[])), [rep::ERR_EXT_HEADER_REQD]);
-    assert_eq!(talk.handshake.agreed().mode, Mode::Extended);
-    let told = talk.ask(option::SET_META_CONTEXT, &meta_data(DEMO, &["base:allocation"]));
-    assert_eq!(contexts(&told).len(), 1, "structured replies need not be asked for");
+    let mut dialogue = structured();
+    assert_eq!(kinds(&dialogue.ask(option::EXTENDED_HEADERS, b"x")), [rep::ERR_INVALID]);
+    assert_eq!(kinds(&dialogue.ask(option::EXTENDED_HEADERS, &[])), [rep::ACK]);
+    assert_eq!(kinds(&dialogue.ask(option::STRUCTURED_REPLY, &[])), [rep::ERR_EXT_HEADER_REQD]);
+    assert_eq!(dialogue.handshake.agreed().mode, Mode::Extended);
+    let received = dialogue.ask(option::SET_META_CONTEXT, &meta_data(DEMO, &["base:allocation"]));
+    assert_eq!(contexts(&received).len(), 1, "structured replies need not be asked for");
 }
 
 #[test]
 fn export_name_after_extended_headers_terminates_the_session() {
-    let mut talk = Conversation::begin();
-    talk.ask(option::EXTENDED_HEADERS, &[]);
-    let (event, answer) = talk.send(&option_bytes(option::EXPORT_NAME, DEMO.as_bytes())).unwrap();
+    let mut dialogue = Conversation::begin();
+    dialogue.ask(option::EXTENDED_HEADERS, &[]);
+    let (event, answer) = dialogue.send(&option_bytes(option::EXPORT_NAME, DEMO.as_bytes())).unwrap();
     assert_eq!((event, answer.len()), (Event::Close, 0));
 }
 
 #[test]
 fn info_and_go_with_the_same_parameters_tell_the_same() {
-    let mut talk = structured();
+    let mut dialogue = structured();
     let data = go_data(DEMO, &[info::NAME, info::BLOCK_SIZE]);
-    let told = talk.ask(option::INFO, &data);
-    let (_, answer) = talk.send(&option_bytes(option::GO, &data)).unwrap();
-    assert_eq!(replies(option::GO, &answer), told);
+    let received = dialogue.ask(option::INFO, &data);
+    let (_, answer) = dialogue.send(&option_bytes(option::GO, &data)).unwrap();
+    assert_eq!(replies(option::GO, &answer), received);
 }
 
 #[test]
 fn unknown_information_requests_are_ignored() {
-    let told = Conversation::begin().ask(option::INFO, &go_data(DEMO, &[17, u16::MAX]));
-    assert_eq!(kinds(&told), [rep::INFO, rep::INFO, rep::ACK]);
+    let received = Conversation::begin().ask(option::INFO, &go_data(DEMO, &[17, u16::MAX]));
+    assert_eq!(kinds(&received), [rep::INFO, rep::INFO, rep::ACK]);
 }
 
 #[test]
 fn the_advertised_sizes_keep_the_constraints_of_the_document() {
-    let (least, preferred, most) = (1_u32, PREFERRED_BLOCK_SIZE, MAXIMUM_PAYLOAD);
+    let (least, preferred, max) = (1_u32, PREFERRED_BLOCK_SIZE, MAXIMUM_PAYLOAD);
     assert!(least.is_power_of_two() && least <= 1 << 16);
     assert!(preferred.is_power_of_two() && preferred >= least.max(512));
-    assert!(most >= 1 << 25 && most >= preferred);
+    assert!(max >= 1 << 25 && max >= preferred);
 }
 
 #[test]
@@ -414,11 +417,11 @@ fn read_only_exports_say_so_and_offer_no_changes() {
 
 #[test]
 fn bytes_behind_go_stay_for_the_transmission_phase() {
-    let mut talk = Conversation::begin();
+    let mut dialogue = Conversation::begin();
     let mut bytes = option_bytes(option::GO, &go_data(DEMO, &[]));
     bytes.extend(b"request");
-    talk.send(&bytes).unwrap();
-    assert_eq!(&talk.input[..], b"request");
+    dialogue.send(&bytes).unwrap();
+    assert_eq!(&dialogue.input[..], b"request");
 }
 
 proptest! {
@@ -479,7 +482,7 @@ fn after_starttls_what_was_agreed_before_is_forgotten_and_a_second_one_is_invali
 }
 
 #[test]
-fn what_was_put_behind_starttls_in_plaintext_is_not_taken_for_the_clients() {
+fn plaintext_injected_after_starttls_is_rejected() {
     let bytes = [option_bytes(option::STARTTLS, &[]), option_bytes(option::LIST, &[])].concat();
     assert_eq!(forced().send(&bytes), Err(Violation::PlaintextBeforeTls));
 }

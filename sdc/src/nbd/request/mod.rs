@@ -6,7 +6,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use pflex_proto::ids::{ByteCount, ByteOffset};
 
-use super::handshake::Agreed;
+use super::handshake::NegotiatedOptions;
 use super::wire::{
     EXTENDED_REQUEST_MAGIC, ErrorCode, MAXIMUM_EXTENTS, MAXIMUM_PAYLOAD, Mode, REQUEST_MAGIC, Violation, command,
     command_flag,
@@ -49,11 +49,11 @@ pub enum Command {
 
 impl Command {
     /// Returns the bytes of buffer memory that the command needs while it runs.
-    pub fn weight(&self) -> usize {
+    pub fn buffer_bytes(&self) -> usize {
         match self {
             Self::Read(range) => range.length.0 as usize,
             Self::Write(_, data, _) => data.len(),
-            Self::BlockStatus(_, most) => most * EXTENT_SIZE,
+            Self::BlockStatus(_, max) => max * EXTENT_SIZE,
             Self::Flush
             | Self::Trim(..)
             | Self::WriteZeroes(..)
@@ -66,7 +66,7 @@ impl Command {
 
 /// The kind of reply that a request expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReplyKind {
     /// Only success or an error.
     Status,
     /// The data of a read.
@@ -88,7 +88,7 @@ pub struct Request {
     /// The offset as sent by the client.
     pub offset: ByteOffset,
     /// The kind of reply that the request expects.
-    pub answer: Answer,
+    pub answer: ReplyKind,
     /// The validated command, or the error code to reply with.
     pub command: Result<Command, ErrorCode>,
 }
@@ -99,7 +99,7 @@ pub enum Parsed {
     /// A whole request, taken off the input.
     Request(Request),
     /// The input must hold this many bytes first.
-    Need(usize),
+    Incomplete(usize),
 }
 
 /// The fields of a header in either form.
@@ -123,13 +123,13 @@ pub const fn header_size(mode: Mode) -> usize {
 ///
 /// # Errors
 /// If the magic is wrong or the payload exceeds the limit.
-pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: Agreed) -> Result<Parsed, Violation> {
+pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: NegotiatedOptions) -> Result<Parsed, Violation> {
     let size = header_size(agreed.mode);
     // Check the magic as soon as it arrives, without waiting for the rest of a garbage header.
     if let Some(magic) = input.first_chunk::<4>() {
         check_magic(u32::from_be_bytes(*magic), agreed.mode)?;
     }
-    let Some(mut bytes) = input.get(4..size) else { return Ok(Parsed::Need(size)) };
+    let Some(mut bytes) = input.get(4..size) else { return Ok(Parsed::Incomplete(size)) };
     let (flags, kind, cookie) = (bytes.get_u16(), bytes.get_u16(), Cookie(bytes.get_u64()));
     let offset = bytes.get_u64();
     let length = if agreed.mode == Mode::Extended { bytes.get_u64() } else { u64::from(bytes.get_u32()) };
@@ -147,14 +147,14 @@ pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: Agreed) -> Resul
     }
     let whole = size + payload_length as usize;
     if input.len() < whole {
-        return Ok(Parsed::Need(whole));
+        return Ok(Parsed::Incomplete(whole));
     }
     input.advance(size);
     let payload = input.split_to(payload_length as usize).freeze();
     let answer = match kind {
-        command::READ => Answer::Data { length: length as usize, whole: flags & command_flag::DF != 0 },
-        command::BLOCK_STATUS => Answer::Extents,
-        _other => Answer::Status,
+        command::READ => ReplyKind::Data { length: length as usize, whole: flags & command_flag::DF != 0 },
+        command::BLOCK_STATUS => ReplyKind::Extents,
+        _other => ReplyKind::Status,
     };
     let command = check(&header, payload, export, agreed);
     Ok(Parsed::Request(Request { cookie, offset: ByteOffset(offset), answer, command }))
@@ -168,7 +168,7 @@ const fn check_magic(magic: u32, mode: Mode) -> Result<(), Violation> {
 }
 
 /// Returns the flags allowed for a command, or `None` if the command is unknown.
-const fn allowed_flags(kind: u16, agreed: Agreed) -> Option<u16> {
+const fn allowed_flags(kind: u16, agreed: NegotiatedOptions) -> Option<u16> {
     let own = match kind {
         // DF is valid only in modes that can fragment a reply.
         command::READ if !matches!(agreed.mode, Mode::Simple) => command_flag::DF,
@@ -183,7 +183,12 @@ const fn allowed_flags(kind: u16, agreed: Agreed) -> Option<u16> {
 }
 
 /// Validates flags, write permission and range, and builds the command.
-fn check(header: &Header, payload: Bytes, export: &ExportInfo, agreed: Agreed) -> Result<Command, ErrorCode> {
+fn check(
+    header: &Header,
+    payload: Bytes,
+    export: &ExportInfo,
+    agreed: NegotiatedOptions,
+) -> Result<Command, ErrorCode> {
     let Header { flags, kind, offset, length } = *header;
     // DISC has no reply, so it cannot fail.
     if kind == command::DISC {

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::*;
 
 const SIZE: u64 = 1 << 20;
-const SIMPLE: Agreed = Agreed { mode: Mode::Simple, allocation: false, since: None };
-const STRUCTURED: Agreed = Agreed { mode: Mode::Structured, allocation: true, since: None };
-const EXTENDED: Agreed = Agreed { mode: Mode::Extended, allocation: true, since: None };
+const SIMPLE: NegotiatedOptions = NegotiatedOptions { mode: Mode::Simple, allocation: false, since: None };
+const STRUCTURED: NegotiatedOptions = NegotiatedOptions { mode: Mode::Structured, allocation: true, since: None };
+const EXTENDED: NegotiatedOptions = NegotiatedOptions { mode: Mode::Extended, allocation: true, since: None };
 
 fn export(read_only: bool) -> ExportInfo {
     ExportInfo { name: "demo".into(), description: String::new(), size: ByteCount(SIZE), read_only, minimum_block: 1 }
@@ -153,7 +153,7 @@ fn block_status_needs_a_context_that_was_selected() {
         "REQ_ONE is one extent"
     );
     assert_eq!(parse_one(command::BLOCK_STATUS, 0, 512, 1024), Ok(Command::BlockStatus(range, MAXIMUM_EXTENTS)));
-    let unselected = Agreed { allocation: false, ..STRUCTURED };
+    let unselected = NegotiatedOptions { allocation: false, ..STRUCTURED };
     let mut input = bytes(command::BLOCK_STATUS, 0, 512, 1024);
     let Ok(Parsed::Request(request)) = parse(&mut input, &export(false), unselected) else { panic!("whole") };
     assert_eq!(request.command, Err(ErrorCode::Einval));
@@ -227,7 +227,7 @@ fn a_part_of_a_request_stays_in_the_input() {
     for length in 0..whole.len() {
         let mut input = BytesMut::from(&whole[..length]);
         let needed = if length < HEADER_SIZE { HEADER_SIZE } else { whole.len() };
-        assert_eq!(parse(&mut input, &export(false), SIMPLE), Ok(Parsed::Need(needed)));
+        assert_eq!(parse(&mut input, &export(false), SIMPLE), Ok(Parsed::Incomplete(needed)));
         assert_eq!(input.len(), length);
     }
 }
@@ -259,7 +259,7 @@ proptest! {
         input.extend_from_slice(&noise);
         // Each step takes something off the input, asks for more than there is, or ends the connection.
         while let Ok(parsed) = { let before = input.len(); let parsed = parse(&mut input, &export(false), SIMPLE); prop_assert!(input.len() <= before); parsed } {
-            if let Parsed::Need(bytes) = parsed {
+            if let Parsed::Incomplete(bytes) = parsed {
                 prop_assert!(bytes > input.len());
                 break;
             }

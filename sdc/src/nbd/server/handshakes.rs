@@ -11,33 +11,33 @@ use tokio_util::sync::CancellationToken;
 /// The handshakes in progress, oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct Handshakes {
-    open: Arc<Mutex<Open>>,
-    most: usize,
+    open: Arc<Mutex<InProgress>>,
+    max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct InProgress {
     next: u64,
     queue: VecDeque<(u64, CancellationToken)>,
 }
 
 /// The slot of one handshake in progress. Released on drop.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct HandshakeSlot {
     all: Handshakes,
     number: u64,
     evicted: CancellationToken,
 }
 
 impl Handshakes {
-    pub(super) fn new(most: usize) -> Self {
-        Self { open: Arc::default(), most: most.max(1) }
+    pub(super) fn new(max: usize) -> Self {
+        Self { open: Arc::default(), max: max.max(1) }
     }
 
     /// Takes a slot, evicting the oldest handshake if none is free.
-    pub(super) fn enter(&self) -> Place {
+    pub(super) fn enter(&self) -> HandshakeSlot {
         let mut open = self.open();
-        if open.queue.len() >= self.most
+        if open.queue.len() >= self.max
             && let Some((_, oldest)) = open.queue.pop_front()
         {
             oldest.cancel();
@@ -45,7 +45,7 @@ impl Handshakes {
         let (number, evicted) = (open.next, CancellationToken::new());
         open.next += 1;
         open.queue.push_back((number, evicted.clone()));
-        Place { all: self.clone(), number, evicted }
+        HandshakeSlot { all: self.clone(), number, evicted }
     }
 
     /// Returns the number of handshakes in progress.
@@ -53,12 +53,12 @@ impl Handshakes {
         self.open().queue.len()
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
+    fn open(&self) -> MutexGuard<'_, InProgress> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Place {
+impl HandshakeSlot {
     /// Returns a token that is cancelled when this handshake is evicted.
     pub(super) fn evicted(&self) -> CancellationToken {
         self.evicted.clone()
@@ -74,7 +74,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         self.leave();
     }
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_more_than_there_are_places_ends_the_oldest() {
+    fn a_handshake_over_the_limit_evicts_the_oldest() {
         let handshakes = Handshakes::new(2);
         let (first, second) = (handshakes.enter(), handshakes.enter());
         second.leave();

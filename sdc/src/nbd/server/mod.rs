@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span, warn};
 
 use self::handshakes::Handshakes;
-use super::budget::{Budget, STALL};
+use super::budget::{Budget, STALL_TIMEOUT};
 use super::connection::{self, ConnectionError, Service};
 use crate::block::Exports;
 
@@ -59,7 +59,7 @@ impl Default for ServerLimits {
             max_connections: 256,
             max_handshakes: 256,
             max_bytes: 512 << 20,
-            stall_timeout: STALL,
+            stall_timeout: STALL_TIMEOUT,
             busy_poll: Duration::from_micros(BUSY_POLL_US),
             handshake_timeout: Duration::from_secs(15),
             drain_timeout: Duration::from_secs(5),
@@ -73,7 +73,7 @@ impl Default for ServerLimits {
 pub struct NbdServer<E> {
     exports: Arc<E>,
     limits: ServerLimits,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     handshakes: Handshakes,
     budget: Budget,
     tls: Option<TlsAcceptor>,
@@ -93,7 +93,7 @@ impl<E> Clone for NbdServer<E> {
         Self {
             exports: Arc::clone(&self.exports),
             limits: self.limits,
-            places: Arc::clone(&self.places),
+            slots: Arc::clone(&self.slots),
             handshakes: self.handshakes.clone(),
             budget: self.budget.clone(),
             tls: self.tls.clone(),
@@ -123,7 +123,9 @@ impl Accept for TcpPort {
         let (stream, peer) = loop {
             let (stream, peer) = self.listener.accept().await?;
             if !self.own_user_only
-                || Peer::new(Some(peer), stream.local_addr().ok()).trusting_loopback(self.trust_loopback).is_our_own()
+                || Peer::new(Some(peer), stream.local_addr().ok())
+                    .trusting_loopback(self.trust_loopback)
+                    .is_trusted_local_user()
             {
                 break (stream, peer);
             }
@@ -151,7 +153,7 @@ impl<E: Exports> NbdServer<E> {
         Self {
             exports,
             limits,
-            places: Arc::new(Semaphore::new(limits.max_connections)),
+            slots: Arc::new(Semaphore::new(limits.max_connections)),
             handshakes: Handshakes::new(limits.max_handshakes),
             budget: Budget::new(limits.max_bytes, limits.stall_timeout),
             tls: None,
@@ -166,7 +168,7 @@ impl<E: Exports> NbdServer<E> {
 
     /// Returns the number of open connections, including those still in the handshake.
     pub fn connections(&self) -> usize {
-        self.limits.max_connections - self.places.available_permits() + self.handshakes.count()
+        self.limits.max_connections - self.slots.available_permits() + self.handshakes.count()
     }
 
     /// Serves TCP connections until `shutdown`, then waits up to the drain timeout for running requests.
@@ -207,11 +209,11 @@ impl<E: Exports> NbdServer<E> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        if self.places.available_permits() == 0 {
+        if self.slots.available_permits() == 0 {
             warn!(peer, limit = self.limits.max_connections, "NBD connection refused: the connection limit is reached");
             return;
         }
-        let (handshake, places) = (self.handshakes.enter(), Arc::clone(&self.places));
+        let (handshake, places) = (self.handshakes.enter(), Arc::clone(&self.slots));
         let evicted = handshake.evicted();
         let admit = move || {
             let place = Arc::clone(&places).try_acquire_owned().ok()?;

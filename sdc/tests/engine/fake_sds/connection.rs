@@ -92,7 +92,7 @@ fn request(
         FrameKind::Hello => {
             let hello: Hello = frame.message().unwrap();
             assert_eq!(hello.device, device);
-            let version = shared.lock().unwrap().speaks;
+            let version = shared.lock().unwrap().protocol_version;
             let reply = HelloReply { version, incarnation: Incarnation(1) };
             let _ = answers.send(Answer::new(FrameKind::HelloReply, id, &reply, Bytes::new()));
             true
@@ -128,7 +128,7 @@ fn open(
         return Err(refusal(RefusalCode::TokenExpired, None));
     }
     assert_eq!((token.volume, token.process), (message.volume, message.generation.process));
-    if message.renews.is_some() && shared.faults.behind {
+    if message.renews.is_some() && shared.faults.refuse_renewals {
         shared.renewals_refused += 1;
         return Err(refusal(RefusalCode::NotReady, None));
     }
@@ -165,10 +165,13 @@ fn io(
         let _ = answers.send(answer);
         return true;
     }
-    let write = (frame.header.kind == FrameKind::Write).then(|| token::unsealed::<WriteRequest>(&frame.body).unwrap());
-    let io = write.as_ref().map_or_else(|| token::unsealed::<ReadRequest>(&frame.body).unwrap().io, |write| write.io);
+    let write =
+        (frame.header.kind == FrameKind::Write).then(|| token::decode_unverified::<WriteRequest>(&frame.body).unwrap());
+    let io = write
+        .as_ref()
+        .map_or_else(|| token::decode_unverified::<ReadRequest>(&frame.body).unwrap().io, |write| write.io);
     let session = sessions.get_mut(&io.session).expect("a session of this connection");
-    assert!(frame.opens(&session.key), "the MAC is the session's");
+    assert!(frame.has_valid_mac(&session.key), "the MAC is the session's");
     assert!(io.session_sequence > session.sequence, "sequences rise");
     assert!(io.volume == session.volume && io.range_is_valid());
     session.sequence = io.session_sequence;
@@ -189,10 +192,10 @@ fn io(
         return true;
     }
     let faults = locked.faults;
-    if locked.luck(faults.break_before) {
+    if locked.chance(faults.break_before) {
         return false;
     }
-    if locked.luck(faults.refuse) {
+    if locked.chance(faults.refuse) {
         let code = [RefusalCode::NotReady, RefusalCode::Busy, RefusalCode::NoSession][locked.random.random_range(0..3)];
         let _ = answers.send(Answer::new(FrameKind::Refusal, id, &refusal(code, None), Bytes::new()));
         return true;
@@ -201,7 +204,7 @@ fn io(
         let _ = answers.send(Answer::new(FrameKind::Refusal, id, &refusal(RefusalCode::NoSpace, None), Bytes::new()));
         return true;
     }
-    let (held, mute) = (locked.luck(faults.hold), locked.luck(faults.mute));
+    let (held, mute) = (locked.chance(faults.hold), locked.chance(faults.mute));
     if held || mute {
         let pause = Duration::from_millis(locked.random.random_range(0..40));
         drop(locked);
@@ -216,7 +219,7 @@ fn io(
         });
         return true;
     }
-    if locked.luck(faults.unknown) {
+    if locked.chance(faults.unknown) {
         if locked.random.random() {
             execute(&mut locked, device, (id, asks), &io, write.as_ref(), &frame.payload, &generation);
         }
@@ -229,7 +232,7 @@ fn io(
         return true;
     }
     let answer = execute(&mut locked, device, (id, asks), &io, write.as_ref(), &frame.payload, &generation);
-    if locked.luck(faults.break_after) {
+    if locked.chance(faults.break_after) {
         return false;
     }
     let _ = answers.send(answer);
@@ -238,9 +241,9 @@ fn io(
 
 fn flush(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut HashMap<SessionId, Session>) -> Answer {
     let id = frame.header.request_id;
-    let FlushRequest { io, volatility } = token::unsealed(&frame.body).unwrap();
+    let FlushRequest { io, volatility } = token::decode_unverified(&frame.body).unwrap();
     assert_eq!((io.offset, io.length), (0, 0), "a flush has no range");
-    if let Err(refusal) = shared.may_order(device, &io, &admitted(frame, &io, sessions)) {
+    if let Err(refusal) = shared.may_order(device, &io, &check_session(frame, &io, sessions)) {
         return Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new());
     }
     if shared.configs[&io.pg].volatility != volatility {
@@ -252,9 +255,9 @@ fn flush(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut Ha
 
 /// Asserts that a request belongs to a session of this connection and has a higher sequence number than all earlier
 /// ones.
-fn admitted(frame: &Frame, io: &IoHeader, sessions: &mut HashMap<SessionId, Session>) -> Generation {
+fn check_session(frame: &Frame, io: &IoHeader, sessions: &mut HashMap<SessionId, Session>) -> Generation {
     let session = sessions.get_mut(&io.session).expect("a session of this connection");
-    assert!(frame.opens(&session.key), "the MAC is the session's");
+    assert!(frame.has_valid_mac(&session.key), "the MAC is the session's");
     assert!(io.session_sequence > session.sequence, "sequences rise");
     session.sequence = io.session_sequence;
     session.generation
@@ -262,19 +265,19 @@ fn admitted(frame: &Frame, io: &IoHeader, sessions: &mut HashMap<SessionId, Sess
 
 fn zeros(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut HashMap<SessionId, Session>) -> Answer {
     let id = frame.header.request_id;
-    let ZerosRequest { io, chunks } = token::unsealed(&frame.body).unwrap();
+    let ZerosRequest { io, chunks } = token::decode_unverified(&frame.body).unwrap();
     assert!(io.range_is_valid());
-    if let Err(refusal) = shared.may_order(device, &io, &admitted(frame, &io, sessions)) {
+    if let Err(refusal) = shared.may_order(device, &io, &check_session(frame, &io, sessions)) {
         return Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new());
     }
-    shared.asked_for_zeros += 1;
+    shared.zeros_queries += 1;
     let mut reply = ZerosReply::default();
     for nth in 0..chunks {
         let chunk = ChunkId { index: ChunkIndex(io.chunk.index.0 + u64::from(nth)), ..io.chunk };
         let pg = PgId { pool: POOL, index: pg_of(chunk.vtree, chunk.index, shared.pg_count) };
         let is_zeros = shared.chunks.get(&chunk).is_none_or(|data| data.iter().all(|byte| *byte == 0));
         if shared.configs[&pg].primary == Some(device) && is_zeros {
-            reply.note(nth);
+            reply.insert(nth);
         }
     }
     Answer::new(FrameKind::ZerosReply, id, &reply, Bytes::new())
@@ -290,7 +293,7 @@ fn execute(
     generation: &Generation,
 ) -> Answer {
     if let Err(refusal) = shared.may_order(device, io, generation)
-        && !shared.faults.ghosts
+        && !shared.faults.ignore_fencing
     {
         return Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new());
     }
@@ -311,8 +314,8 @@ fn execute(
         return Answer::new(FrameKind::ReadReply, id, &hole, Bytes::new());
     };
     let mut data = chunk[range].to_vec();
-    let reply = ReadReply { hole: false, checksums: Checksums::of(io.offset, &data) };
-    if shared.luck(shared.faults.damage) {
+    let reply = ReadReply { hole: false, checksums: Checksums::compute(io.offset, &data) };
+    if shared.chance(shared.faults.damage) {
         let at = shared.random.random_range(0..data.len());
         data[at] ^= 0x10;
     }

@@ -49,13 +49,13 @@ pub(crate) struct Faults {
     /// The request may or may not be executed, and the reply says that the outcome is unknown.
     pub(crate) unknown: u32,
     /// Token renewals of open sessions are refused, as by a device that has not yet heard from the token's issuer.
-    pub(crate) behind: bool,
+    pub(crate) refuse_renewals: bool,
     /// A read's payload is corrupted in transit.
     pub(crate) damage: u32,
     /// PLANTED BUG: delayed requests are executed even if they were fenced.
-    pub(crate) ghosts: bool,
+    pub(crate) ignore_fencing: bool,
     /// PLANTED BUG: retried writes are not deduplicated by operation id.
-    pub(crate) forgetful: bool,
+    pub(crate) ignore_operation_ids: bool,
 }
 
 /// The state that all fake SDSs share.
@@ -80,12 +80,12 @@ pub(crate) struct Shared {
     pub(crate) writes_since: TokenId,
     pub(crate) faults: Faults,
     /// Larger writes are refused because the pool is full.
-    pub(crate) room: u32,
+    pub(crate) max_write_bytes: u32,
     pub(crate) requests: u64,
     /// The newest data protocol version that the devices support.
-    pub(crate) speaks: u16,
+    pub(crate) protocol_version: u16,
     /// The number of zeros queries that were answered.
-    pub(crate) asked_for_zeros: u64,
+    pub(crate) zeros_queries: u64,
     /// Every executed write: its kind, its length, and whether it was FUA.
     pub(crate) writes: Vec<(WriteKind, u32, bool)>,
     pub(crate) sessions: u64,
@@ -132,10 +132,10 @@ impl FakeCluster {
             oldest_token: TokenId(0),
             writes_since: TokenId(0),
             faults: Faults::default(),
-            room: u32::MAX,
+            max_write_bytes: u32::MAX,
             requests: 0,
-            speaks: 1,
-            asked_for_zeros: 0,
+            protocol_version: 1,
+            zeros_queries: 0,
             writes: Vec::new(),
             sessions: 0,
             renewals_refused: 0,
@@ -184,7 +184,7 @@ impl FakeCluster {
     }
 
     /// Simulates a restart of all replicas of all PGs, which loses unflushed writes (S14).
-    pub(crate) fn lose_memory(&self) {
+    pub(crate) fn lose_unflushed_writes(&self) {
         for config in self.shared().configs.values_mut() {
             config.epoch = config.epoch.next();
             config.volatility = config.volatility.next();
@@ -200,7 +200,7 @@ impl FakeCluster {
     }
 
     /// Splits each PG in two (S25), without notifying the client.
-    pub(crate) fn double(&self) {
+    pub(crate) fn split_pgs(&self) {
         let mut shared = self.shared();
         let count = shared.pg_count;
         for mut half in shared.configs.values().cloned().collect::<Vec<_>>() {
@@ -257,7 +257,7 @@ impl Shared {
         })
     }
 
-    fn luck(&mut self, permille: u32) -> bool {
+    fn chance(&mut self, permille: u32) -> bool {
         permille > 0 && self.random.random_range(0..1000) < permille
     }
 
@@ -282,7 +282,7 @@ impl Shared {
 
     /// Whether a write is refused because the pool is full. A retry of an executed write is never refused.
     fn is_full_for(&mut self, request: &WriteRequest) -> bool {
-        let full = request.io.length > self.room || self.luck(self.faults.full);
+        let full = request.io.length > self.max_write_bytes || self.chance(self.faults.full);
         full && request.kind == WriteKind::Data && !self.done.contains_key(&request.operation)
     }
 
@@ -291,7 +291,7 @@ impl Shared {
             self.below_low_water.push(request.operation);
         }
         self.highest_low_water = self.highest_low_water.max(request.low_water);
-        if !self.faults.forgetful
+        if !self.faults.ignore_operation_ids
             && let Some(version) = self.done.get(&request.operation)
         {
             return WriteReply { volatility: self.configs[&request.io.pg].volatility, version: *version };

@@ -54,16 +54,16 @@ fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
 }
 
 /// Writes the catalog during one registration of the server.
-pub(super) struct Recorder {
+pub(super) struct CatalogWriter {
     path: PathBuf,
     sds: SdsId,
     /// The generation and revision of the registration. An older map comes from a lagging MDM.
     registered: (ClusterGeneration, Revision),
     /// `None` if the next write must replace the file.
-    open: Option<Open>,
+    open: Option<OpenCatalog>,
 }
 
-struct Open {
+struct OpenCatalog {
     file: File,
     /// The map in the file.
     map: Arc<ClusterMap>,
@@ -71,7 +71,7 @@ struct Open {
     budget: usize,
 }
 
-impl Recorder {
+impl CatalogWriter {
     pub(super) fn new(data_dir: &Path, sds: SdsId, registered: (ClusterGeneration, Revision)) -> Self {
         Self { path: path(data_dir), sds, registered, open: None }
     }
@@ -82,7 +82,7 @@ impl Recorder {
         tokio::spawn(async move {
             while maps.changed().await.is_ok() {
                 let Some(map) = maps.borrow_and_update().clone() else { continue };
-                if self.is_due(&map) {
+                if self.needs_write(&map) {
                     let map = Arc::clone(&map);
                     let writing = tokio::task::spawn_blocking(move || {
                         // IO continues after a failure: the other servers have catalogs too, and the next map retries.
@@ -101,7 +101,7 @@ impl Recorder {
         recorded
     }
 
-    fn is_due(&self, map: &ClusterMap) -> bool {
+    fn needs_write(&self, map: &ClusterMap) -> bool {
         let (generation, revision) = self.registered;
         // During a recovery the map may still lack what only this file knows. Without a device in service, the data directory
         // may be an empty mount point.
@@ -114,18 +114,18 @@ impl Recorder {
     fn record(&mut self, map: Arc<ClusterMap>) -> io::Result<()> {
         // Updates cannot express a change of the unaccounted volume ids.
         if let Some(mut open) = self.open.take().filter(|open| open.map.unaccounted == map.unaccounted) {
-            let update = record_of(&map.update_since(&open.map));
+            let update = encode_record(&map.update_since(&open.map));
             if let Some(budget) = open.budget.checked_sub(update.len()) {
                 open.file.write_all(&update)?;
                 open.file.sync_data()?;
-                self.open = Some(Open { map, budget, ..open });
+                self.open = Some(OpenCatalog { map, budget, ..open });
                 return Ok(());
             }
         }
-        let content = [HEADER, &record_of(&map.to_full())].concat();
+        let content = [HEADER, &encode_record(&map.to_full())].concat();
         durable::replace_private(&self.path, &content).map_err(io::Error::other)?;
         let file = File::options().append(true).open(&self.path)?;
-        self.open = Some(Open { file, map, budget: content.len().max(MIN_UPDATE_BYTES) });
+        self.open = Some(OpenCatalog { file, map, budget: content.len().max(MIN_UPDATE_BYTES) });
         Ok(())
     }
 }
@@ -148,7 +148,7 @@ fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
         || devices.iter().any(|id| now.devices.get(id).map(device) != before.devices.get(id).map(device))
 }
 
-fn record_of(message: &impl prost::Message) -> Vec<u8> {
+fn encode_record(message: &impl prost::Message) -> Vec<u8> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).expect("the largest map has less than 4 GiB");
     [&length.to_le_bytes()[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()

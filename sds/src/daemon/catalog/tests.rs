@@ -52,8 +52,8 @@ fn with_volumes(map: &ClusterMap, volumes: Vec<pb::Volume>) -> Arc<ClusterMap> {
     after(map, pb::MapUpdate { volumes, ..Default::default() })
 }
 
-fn recorder(dir: &Path) -> Recorder {
-    Recorder::new(dir, SdsId(1), (ClusterGeneration(1), Revision(10)))
+fn recorder(dir: &Path) -> CatalogWriter {
+    CatalogWriter::new(dir, SdsId(1), (ClusterGeneration(1), Revision(10)))
 }
 
 fn stored(dir: &Path) -> pb::ClusterMap {
@@ -83,7 +83,7 @@ async fn each_change_is_in_the_file_before_a_device_sees_it() {
 }
 
 #[test]
-fn a_write_that_is_cut_short_leaves_the_map_before_it() {
+fn a_torn_write_leaves_the_previous_map() {
     let dir = tempfile::tempdir().unwrap();
     let (mut recorder, file) = (recorder(dir.path()), path(dir.path()));
     recorder.record(first_map()).unwrap();
@@ -119,12 +119,12 @@ fn failovers_recoveries_and_older_maps_are_not_recorded() {
     let mut recorder = recorder(dir.path());
     let map = first_map();
     let devices = |device| pb::MapUpdate { devices: vec![device], ..Default::default() };
-    assert!(!recorder.is_due(&ClusterMap { recovering: true, ..(*map).clone() }));
-    assert!(!recorder.is_due(&ClusterMap { revision: Revision(9), ..(*map).clone() }));
-    assert!(!recorder.is_due(&ClusterMap { generation: ClusterGeneration(2), ..(*map).clone() }));
-    assert!(!recorder.is_due(&after(&map, devices(device(false)))));
-    assert!(recorder.is_due(&map));
+    assert!(!recorder.needs_write(&ClusterMap { recovering: true, ..(*map).clone() }));
+    assert!(!recorder.needs_write(&ClusterMap { revision: Revision(9), ..(*map).clone() }));
+    assert!(!recorder.needs_write(&ClusterMap { generation: ClusterGeneration(2), ..(*map).clone() }));
+    assert!(!recorder.needs_write(&after(&map, devices(device(false)))));
+    assert!(recorder.needs_write(&map));
     recorder.record(Arc::clone(&map)).unwrap();
-    assert!(!recorder.is_due(&after(&map, devices(pb::Device { incarnation: 2, ..device(true) }))));
-    assert!(recorder.is_due(&after(&map, devices(pb::Device { pool_id: 2, ..device(true) }))));
+    assert!(!recorder.needs_write(&after(&map, devices(pb::Device { incarnation: 2, ..device(true) }))));
+    assert!(recorder.needs_write(&after(&map, devices(pb::Device { pool_id: 2, ..device(true) }))));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_common::mdm::{MdmClient, MdmError, Patience};
+use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_proto::{
     ids::{ClusterGeneration, ProcessId},
     pb::{CatalogPart, ReportCatalogReply, ReportCatalogRequest, recovery_client::RecoveryClient},
@@ -14,7 +14,7 @@ use crate::daemon::SdsConfig;
 
 /// Each part is one entry of the Raft log.
 const PART_BYTES: usize = 512 << 10;
-const CALL_TIMEOUT: Patience = Patience::within(Duration::from_secs(10));
+const CALL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 /// Delay between attempts while another server is uploading.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 

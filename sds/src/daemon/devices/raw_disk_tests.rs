@@ -8,7 +8,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 
 use super::{
-    tests::{config, device, open, terms},
+    tests::{config, device, open, open_context},
     *,
 };
 use crate::{
@@ -66,12 +66,12 @@ impl Disk {
 
     /// Formats as release 0.3 does: every whole MiB is used, and there is no label.
     fn format_without_label(&self, bytes: u64) {
-        let geometry = Geometry::divide(bytes, 0).unwrap();
+        let geometry = Geometry::for_size(bytes, 0).unwrap();
         let memory = crate::device::MemoryDevice::new(geometry.total_bytes());
-        let Terms { cluster, sds, .. } = terms(1);
+        let OpenContext { cluster, sds, .. } = open_context(1);
         Store::format(memory.as_ref(), geometry, self.meta.as_ref(), &new_format(&self.entry, cluster, sds)).unwrap();
         for offset in [0, geometry.front_bytes()] {
-            self.write(offset, &crate::device::read_now(memory.as_ref(), offset, 4096).unwrap());
+            self.write(offset, &crate::device::read_blocking(memory.as_ref(), offset, 4096).unwrap());
         }
     }
 }
@@ -108,7 +108,7 @@ fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
     assert!(disk.open().is_err(), "somebody's data");
     disk.write(DISK_BYTES - 100, &[0]);
     let (store, report) = disk.open().unwrap();
-    assert!(!report.emptied && store.stats().units_total > 100);
+    assert!(!report.reinitialized && store.stats().units_total > 100);
     drop(store);
     assert_eq!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid, "it is formatted once");
 
@@ -130,7 +130,7 @@ fn a_missing_disk_is_refused_and_no_file_takes_its_place() {
         let result = open(&entry, &meta).map(drop);
         let created = path.exists();
         if created {
-            let files = FileConfig::beside(&path);
+            let files = FileConfig::default_layout(&path);
             files.journal_path.iter().chain([&path]).for_each(|file| drop(std::fs::remove_file(file)));
         }
         assert!(!created, "{} was created", path.display());
@@ -145,7 +145,7 @@ async fn a_server_without_any_device_reports_the_disk_that_may_still_appear() {
     let (foreign, late) = (device(dir.path()), DeviceFile { path: dir.path().join("late"), ..device(dir.path()) });
     std::fs::write(&foreign.path, [7; 4096]).unwrap();
     std::os::unix::fs::symlink(dir.path().join("absent"), &late.path).unwrap();
-    let error = open_all(&config(dir.path(), vec![foreign, late]), &terms(1)).await.map(drop).unwrap_err();
+    let error = open_all(&config(dir.path(), vec![foreign, late]), &open_context(1)).await.map(drop).unwrap_err();
     assert!(matches!(error, SdsError::Device { source: OpenError::Missing, .. }), "{error}");
 }
 
@@ -195,7 +195,7 @@ fn a_stopped_disk_is_recognised_by_blkid_and_wipefs() {
         let Some(disk) = Disk::new(DISK_BYTES, sector_bytes) else { return };
         let (mut store, report) = disk.open().unwrap();
         // Rewrites the block that the superblock shares with the label.
-        store.registered(DeviceId(3)).unwrap();
+        store.mark_registered(DeviceId(3)).unwrap();
         drop(store);
         let found = disk.tool("blkid --probe");
         let id = report.superblock.uuid.0;
@@ -241,7 +241,7 @@ fn freed_space_is_discarded_and_not_overwritten() {
         [6, 13].map(|field| stat.split_whitespace().nth(field).unwrap().parse::<u64>().unwrap() * 512)
     };
     let allocated = || std::fs::metadata(disk.dir.path().join("image")).unwrap().blocks() * 512;
-    let device = FileDevice::open(&FileConfig::beside(&disk.entry.path)).unwrap();
+    let device = FileDevice::open(&FileConfig::default_layout(&disk.entry.path)).unwrap();
     let ([written, discarded], before) = (bytes_written_and_discarded(), allocated());
     run(&device, Op::Discard { offset: 9 * MIB, length: MIB }).unwrap();
     assert_eq!(bytes_written_and_discarded(), [written, discarded + MIB]);

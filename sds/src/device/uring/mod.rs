@@ -25,7 +25,7 @@ use super::{Completion, Device, DeviceError, DiskLayout, Done, FileDevice, Op, O
 /// Maximum reads waiting for a slot in the ring. Further reads go to the thread pool.
 const MAX_WAITING: usize = 1024;
 /// Retry delay when the kernel did not accept all submissions, for lack of memory.
-const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
+const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// A handle to a [`FileDevice`] that sends small reads through `io_uring`.
 pub(super) struct UringDevice {
@@ -48,8 +48,8 @@ impl Device for UringDevice {
         self.threads.capacity()
     }
 
-    fn split(&self) -> Option<u64> {
-        self.threads.split()
+    fn data_file_offset(&self) -> Option<u64> {
+        self.threads.data_file_offset()
     }
 
     fn is_thin(&self) -> bool {
@@ -63,7 +63,7 @@ impl Device for UringDevice {
     fn submit(&self, op: Op, done: Completion) {
         if let Op::Read { offset, length: length @ ..=SMALL_READ_BYTES } = op
             && op.check(self.capacity()).is_ok()
-            && let Some(file_offset) = offset.checked_sub(self.split().unwrap_or(0))
+            && let Some(file_offset) = offset.checked_sub(self.data_file_offset().unwrap_or(0))
             && let Ok(place) = self.reads.try_reserve()
         {
             place.send(Read { offset, file_offset, buffer: BytesMut::zeroed(length), done });
@@ -86,9 +86,9 @@ async fn drive(mut queue: Queue, mut waiting: mpsc::Receiver<Read>, threads: Wea
     loop {
         tokio::select! {
             biased;
-            1.. = waiting.recv_many(&mut batch, queue.room()), if queue.room() > 0 => {}
+            1.. = waiting.recv_many(&mut batch, queue.free_slots()), if queue.free_slots() > 0 => {}
             Ok(()) = queue.wait(), if !queue.is_empty() => {}
-            () = tokio::time::sleep(SUBMIT_PAUSE), if !all_submitted => {}
+            () = tokio::time::sleep(SUBMIT_RETRY_DELAY), if !all_submitted => {}
             else => return,
         }
         batch.drain(..).for_each(|read| queue.push(read));
@@ -103,7 +103,7 @@ fn finish(Read { offset, buffer, done, .. }: Read, result: io::Result<usize>, th
     let length = buffer.len();
     match result {
         Ok(bytes) if bytes == length => done(Ok(Done::Read(buffer))),
-        Err(error) if !is_of_the_ring(&error) => {
+        Err(error) if !is_uring_error(&error) => {
             done(Err(DeviceError::io(OpKind::Read, offset, length as u64, &error)))
         }
         // Retry with a plain system call, which either succeeds or returns the real error.
@@ -115,6 +115,6 @@ fn finish(Read { offset, buffer, done, .. }: Read, result: io::Result<usize>, th
 }
 
 /// Returns whether the error is from `io_uring` itself, for example because it could not start a worker thread.
-fn is_of_the_ring(error: &io::Error) -> bool {
+fn is_uring_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EINTR | libc::ECANCELED))
 }

@@ -1,6 +1,6 @@
 //! An `io_uring` for the reads of one file, together with their buffers.
 //!
-//! **Invariant:** a buffer passed to the kernel stays in `Queue::flights`, untouched, until its completion is reaped.
+//! **Invariant:** a buffer passed to the kernel stays in `Queue::in_flight`, untouched, until its completion is reaped.
 
 #![expect(unsafe_code, reason = "the kernel uses our buffers after the system call has returned")]
 
@@ -21,7 +21,7 @@ pub(super) struct Queue {
     ring: AsyncFd<IoUring>,
     file: File,
     /// The in-flight reads, keyed by the `user_data` of their entries.
-    flights: Slab<Read>,
+    in_flight: Slab<Read>,
 }
 
 /// A pending read and its buffer.
@@ -42,22 +42,22 @@ impl Queue {
         ring.submit()?;
         // SAFETY: the ring owns its descriptor until it is dropped, and nothing replaces it inside the `AsyncFd`.
         let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }?;
-        Ok(Self { ring, file, flights: Slab::new() })
+        Ok(Self { ring, file, in_flight: Slab::new() })
     }
 
     /// Returns how many more reads may be pushed.
-    pub(super) fn room(&self) -> usize {
-        DEPTH - self.flights.len()
+    pub(super) fn free_slots(&self) -> usize {
+        DEPTH - self.in_flight.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.flights.is_empty()
+        self.in_flight.is_empty()
     }
 
     /// Queues a read for the next [`Self::submit`].
     pub(super) fn push(&mut self, read: Read) {
-        let key = self.flights.insert(read);
-        let Read { file_offset, buffer, .. } = &mut self.flights[key];
+        let key = self.in_flight.insert(read);
+        let Read { file_offset, buffer, .. } = &mut self.in_flight[key];
         let entry = opcode::Read::new(Fd(self.file.as_raw_fd()), buffer.as_mut_ptr(), buffer.len() as u32);
         let entry = entry.offset(*file_offset).build();
         // SAFETY: the buffer's bytes are on the heap, where they stay when the slab grows. See the module's invariant.
@@ -81,16 +81,16 @@ impl Queue {
     pub(super) fn next_finished(&mut self) -> Option<(Read, io::Result<usize>)> {
         let entry = self.ring.get_mut().completion().next()?;
         let result = usize::try_from(entry.result()).map_err(|_| io::Error::from_raw_os_error(-entry.result()));
-        Some((self.flights.remove(entry.user_data() as usize), result))
+        Some((self.in_flight.remove(entry.user_data() as usize), result))
     }
 }
 
 impl Drop for Queue {
     /// Waits for in-flight reads, because closing a ring does not. If waiting fails, their buffers are leaked.
     fn drop(&mut self) {
-        while !self.flights.is_empty() {
+        while !self.in_flight.is_empty() {
             if self.ring.get_ref().submit_and_wait(1).is_err_and(|error| error.kind() != io::ErrorKind::Interrupted) {
-                return mem::forget(mem::take(&mut self.flights));
+                return mem::forget(mem::take(&mut self.in_flight));
             }
             drop(self.next_finished());
         }

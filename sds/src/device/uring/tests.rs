@@ -12,7 +12,7 @@ const FRONT: u64 = 1 << 20;
 
 fn files() -> (TempDir, FileConfig, Arc<FileDevice>) {
     let directory = tempfile::tempdir().unwrap();
-    let config = FileConfig::beside(&directory.path().join("device"));
+    let config = FileConfig::default_layout(&directory.path().join("device"));
     let device = FileDevice::create(&config, FRONT, 8 << 20, false).unwrap();
     (directory, config, Arc::new(device))
 }
@@ -75,7 +75,7 @@ async fn a_flood_of_uncached_reads_overflows_to_the_threads_and_outlives_the_han
 }
 
 #[tokio::test(flavor = "local")]
-async fn a_read_that_is_cut_short_fails() {
+async fn a_short_read_fails() {
     if kernel_refuses() {
         return;
     }
@@ -87,7 +87,7 @@ async fn a_read_that_is_cut_short_fails() {
 }
 
 #[tokio::test]
-async fn a_read_that_the_ring_gave_up_is_finished_and_one_that_the_disk_failed_is_not() {
+async fn a_read_is_retried_after_a_uring_error_but_not_after_a_disk_error() {
     let (_directory, _, threads) = files();
     let error = |number| Err(io::Error::from_raw_os_error(number));
     for (result, succeeds) in [(Ok(0), true), (error(libc::ECANCELED), true), (error(libc::EIO), false)] {

@@ -11,27 +11,27 @@ use super::store::{BLOCKS, Data};
 use super::world::World;
 
 /// Sometimes corrupts a block just before a request accesses its chunk.
-pub(super) fn aim_at_request(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId) {
-    if world.stormy && world.decay.percent(5) {
+pub(super) fn corrupt_before_request(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId) {
+    if world.faulty && world.decay.percent(5) {
         let block = world.decay.below(BLOCKS as u64) as usize;
-        spoil(world, device, pg, chunk, block);
+        corrupt(world, device, pg, chunk, block);
     }
 }
 
 /// Sometimes corrupts a block on the sender just as it compares the chunk (reconciliation or resync) or fetches another
 /// of its blocks for a repair.
-pub(super) fn aim_at_message(world: &mut World, sender: DeviceId, pg: PgId, body: &Body<Data>) {
+pub(super) fn corrupt_before_message(world: &mut World, sender: DeviceId, pg: PgId, body: &Body<Data>) {
     if let Body::SumsRequest { chunk, .. } | Body::FetchBlocks { chunk, .. } = body
-        && world.stormy
+        && world.faulty
         && world.decay.percent(5)
     {
         let block = world.decay.below(BLOCKS as u64) as usize;
-        spoil(world, sender, pg, *chunk, block);
+        corrupt(world, sender, pg, *chunk, block);
     }
 }
 
 /// Corrupts many blocks, each on one replica. Used after the fault phase.
-pub(super) fn everywhere(world: &mut World) {
+pub(super) fn corrupt_many(world: &mut World) {
     for pg in world.mdm.pgs() {
         let replicas = world.mdm.replicas(pg).to_vec();
         let chunks: Vec<ChunkId> = world.nodes[&replicas[0]].stores[&pg].applied.chunks.keys().copied().collect();
@@ -39,7 +39,7 @@ pub(super) fn everywhere(world: &mut World) {
             for block in 0..BLOCKS {
                 let device = *world.decay.pick(&replicas);
                 if world.decay.percent(50) {
-                    spoil(world, device, pg, chunk, block);
+                    corrupt(world, device, pg, chunk, block);
                 }
             }
         }
@@ -47,14 +47,14 @@ pub(super) fn everywhere(world: &mut World) {
 }
 
 /// Corrupts one block, provided that another running in-sync replica has it.
-fn spoil(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize) {
+fn corrupt(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize) {
     if !world.decays {
         return;
     }
     if let Some(tree) = world.tree() {
-        return spoil_layer(world, device, pg, chunk, block, &tree);
+        return corrupt_layer(world, device, pg, chunk, block, &tree);
     }
-    let store = |device: &DeviceId| world.nodes[device].store_with(chunk, world.groups);
+    let store = |device: &DeviceId| world.nodes[device].store_with(chunk, world.layout);
     let bad = |device: &DeviceId| store(device).is_some_and(|store| store.applied.bad.contains(&(chunk, block)));
     let Some(version) = world.nodes[&device].stores.get(&pg).and_then(|store| store.version(chunk)) else { return };
     let others: Vec<DeviceId> = world.mdm.replicas(pg).iter().copied().filter(|other| *other != device).collect();
@@ -67,15 +67,15 @@ fn spoil(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: u
     let elsewhere = !others.iter().any(bad) && others.iter().any(has_it);
     if elsewhere && world.nodes[&device].stores[&pg].can_lose(chunk, block) {
         let node = world.nodes.get_mut(&device).expect("known node");
-        node.stores.get_mut(&pg).expect("seen above").spoil(chunk, block);
+        node.stores.get_mut(&pg).expect("seen above").corrupt(chunk, block);
     }
 }
 
-/// Like `spoil` for a chunk stack with layers: corrupts the block in one of them.
-fn spoil_layer(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize, tree: &Tree) {
+/// Like `corrupt` for a chunk stack with layers: corrupts the block in one of them.
+fn corrupt_layer(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize, tree: &Tree) {
     let Some(store) = world.nodes[&device].stores.get(&pg) else { return };
     let layers = store.layers_with(chunk, tree, block);
-    let Some(version) = store.version(chunk).filter(|_| !layers.is_empty() && store.rests(chunk)) else { return };
+    let Some(version) = store.version(chunk).filter(|_| !layers.is_empty() && store.is_idle(chunk)) else { return };
     let at = LayerBlock { layer: *world.decay.pick(&layers), block: block as u16 };
     let others = world.mdm.replicas(pg).iter().filter(|other| **other != device).map(|other| &world.nodes[other]);
     let in_sync = &world.mdm.config(pg).in_sync;
@@ -88,7 +88,7 @@ fn spoil_layer(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, bl
     let bad = |node: &&Node| node.stores.get(&pg).is_some_and(|store| store.bad_layers(chunk, tree).contains(&at));
     if !others.clone().any(|node| bad(&node)) && others.clone().any(|node| has_it(&node)) {
         let node = world.nodes.get_mut(&device).expect("known node");
-        node.stores.get_mut(&pg).expect("seen above").spoil_layer(chunk, tree, at);
+        node.stores.get_mut(&pg).expect("seen above").corrupt_layer(chunk, tree, at);
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) fn scrub_sometimes(world: &mut World, device: DeviceId, pg: PgId) -> 
         Some(_) => None,
         // A deposed primary with a stale map always scrubs: others may have merged layers that it has not.
         None if (world.decays || world.volumes.is_some())
-            && world.stormy
+            && world.faulty
             && (world.is_behind(device) || world.decay.percent(10)) =>
         {
             let store = world.nodes[&device].stores.get(&pg);
@@ -124,7 +124,7 @@ pub(super) fn scrub_sometimes(world: &mut World, device: DeviceId, pg: PgId) -> 
 }
 
 /// Checks a scrub result: replicas must be equal unless the test made them differ (I4).
-pub(super) fn scrubbed(world: &mut World, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) -> Result<(), String> {
+pub(super) fn check_scrub(world: &mut World, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) -> Result<(), String> {
     let ScrubOutcome::Checked(found) = outcome else { return Ok(()) };
     if found.differing > 0 && !world.falsified.contains(&chunk) {
         return Err(format!("I4: pg {pg}: a scrub of {chunk} finds {found:?}"));
@@ -161,7 +161,7 @@ pub(super) fn scrub_everything(world: &mut World) {
 }
 
 /// Checks that no replica has a bad block after the full scrub.
-pub(super) fn none_anywhere(world: &World) -> Result<(), String> {
+pub(super) fn check_no_bad_blocks(world: &World) -> Result<(), String> {
     for (device, node) in &world.nodes {
         for (pg, store) in &node.stores {
             // Bad blocks in unreferenced layers do not matter.
@@ -176,7 +176,7 @@ pub(super) fn none_anywhere(world: &World) -> Result<(), String> {
 }
 
 /// Checks that no primary has a bad block after everything was read.
-pub(super) fn none_at_primaries(world: &World) -> Result<(), String> {
+pub(super) fn check_primaries_readable(world: &World) -> Result<(), String> {
     if world.volumes.is_some() {
         // A block of a shared layer may be visible to no volume, and is then never read.
         return Ok(());

@@ -7,11 +7,11 @@ use crate::replication::{Body, Proposal, ProposalReason};
 
 use super::rng::Rng;
 use super::store::Data;
-use super::world::{Happening, MS, World};
+use super::world::{MS, SimEvent, World};
 
 /// Injects one random fault and schedules the next.
-pub(super) fn strike(world: &mut World) {
-    if !world.strikes() {
+pub(super) fn inject(world: &mut World) {
+    if !world.injects_faults() {
         return;
     }
     let devices: Vec<_> = world.nodes.keys().copied().collect();
@@ -22,109 +22,109 @@ pub(super) fn strike(world: &mut World) {
     if world.mdm.writeback && world.rng.percent(12) {
         // Power fails on all nodes, at slightly different times (S14).
         for device in devices {
-            let (delay, down) = (world.rng.below(30 * MS), length(&mut world.rng, 20, 4500));
+            let (delay, down) = (world.rng.below(30 * MS), random_duration(&mut world.rng, 20, 4500));
             world.crash_after(delay, device, down);
         }
-        let calm = length(&mut world.rng, 5, 4500);
+        let calm = random_duration(&mut world.rng, 5, 4500);
         return world.next_fault_after(calm);
     }
     match world.rng.below(100) {
         0..22 => {
-            let down = length(&mut world.rng, 20, 4000);
+            let down = random_duration(&mut world.rng, 20, 4000);
             world.crash(device, down);
         }
         22..26 => {
             for device in devices {
-                let down = length(&mut world.rng, 20, 1500);
+                let down = random_duration(&mut world.rng, 20, 1500);
                 world.crash(device, down);
             }
         }
         26..41 => {
-            let pause = length(&mut world.rng, 50, 8000);
+            let pause = random_duration(&mut world.rng, 50, 8000);
             world.pause(device, pause);
         }
-        41..61 => world.cut(pair),
+        41..61 => world.disconnect(pair),
         61..73 => {
-            let until = now + length(&mut world.rng, 100, 6000);
+            let until = now + random_duration(&mut world.rng, 100, 6000);
             world.network.block(pair, until);
             if world.rng.percent(50) {
-                world.cut(pair);
+                world.disconnect(pair);
             }
         }
         73..83 => {
-            let until = now + length(&mut world.rng, 100, 6000);
-            world.nodes.get_mut(&device).expect("known node").mdm_cut_until = until;
+            let until = now + random_duration(&mut world.rng, 100, 6000);
+            world.nodes.get_mut(&device).expect("known node").mdm_blocked_until = until;
         }
         // Partition the node from its peers and the MDM, while clients can still reach it.
         83..88 => {
-            let until = now + length(&mut world.rng, 1000, 8000);
+            let until = now + random_duration(&mut world.rng, 1000, 8000);
             for pair in pairs.into_iter().filter(|(a, b)| *a == device || *b == device) {
                 world.network.block(pair, until);
             }
-            world.nodes.get_mut(&device).expect("known node").mdm_cut_until = until;
-            world.fall_silent(device, 500);
+            world.nodes.get_mut(&device).expect("known node").mdm_blocked_until = until;
+            world.mark_unresponsive(device, 500);
         }
         88..95 => {
-            let until = now + length(&mut world.rng, 100, 3000);
+            let until = now + random_duration(&mut world.rng, 100, 3000);
             world.nodes.get_mut(&device).expect("known node").slow_until = until;
         }
         _ => world.nodes.get_mut(&device).expect("known node").full = true,
     }
-    let calm = length(&mut world.rng, 5, 4500);
+    let calm = random_duration(&mut world.rng, 5, 4500);
     world.next_fault_after(calm);
 }
 
 /// Sometimes crashes a primary during reconciliation or resync, a window too narrow for random faults (S1).
-pub(super) fn aim_at_message(world: &mut World, sender: DeviceId, body: &Body<Data>) {
+pub(super) fn crash_on_message(world: &mut World, sender: DeviceId, body: &Body<Data>) {
     let chance = match body {
         Body::Fix { .. } => 20,
         Body::SyncChunk { .. } => 3,
         _ => 0,
     };
-    if world.strikes() && world.rng.percent(chance) {
-        let (delay, down) = (world.rng.below(8 * MS), length(&mut world.rng, 20, 4000));
+    if world.injects_faults() && world.rng.percent(chance) {
+        let (delay, down) = (world.rng.below(8 * MS), random_duration(&mut world.rng, 20, 4000));
         world.crash_after(delay, sender, down);
     }
 }
 
 /// Sometimes partitions a primary from the MDM and the joiner while its join proposal commits (S3).
-pub(super) fn aim_at_proposal(world: &mut World, primary: DeviceId, proposal: &Proposal) {
+pub(super) fn partition_on_proposal(world: &mut World, primary: DeviceId, proposal: &Proposal) {
     let ProposalReason::JoinerSynced(joiner) = proposal.reason else { return };
-    if world.strikes() && world.rng.percent(20) {
-        let until = world.now + length(&mut world.rng, 100, 8000);
+    if world.injects_faults() && world.rng.percent(20) {
+        let until = world.now + random_duration(&mut world.rng, 100, 8000);
         let pair = (primary.min(joiner.device), primary.max(joiner.device));
         world.network.block(pair, until);
         if world.rng.percent(50) {
-            world.cut(pair);
+            world.disconnect(pair);
         }
-        world.nodes.get_mut(&primary).expect("known node").mdm_cut_until = until;
+        world.nodes.get_mut(&primary).expect("known node").mdm_blocked_until = until;
     }
 }
 
 /// Sometimes crashes a new primary around its activation, while the other replicas are returning (S11).
-pub(super) fn aim_at_successor(world: &mut World, device: DeviceId, pg: PgId) {
+pub(super) fn crash_new_primary(world: &mut World, device: DeviceId, pg: PgId) {
     let config = world.mdm.config(pg);
-    let alone = config.to_activate && config.primary == Some(device);
-    if world.strikes() && alone && world.rng.percent(15) {
-        let (delay, down) = (length(&mut world.rng, 1, 5000), world.rng.between(3500, 8000) * MS);
+    let alone = config.needs_activation && config.primary == Some(device);
+    if world.injects_faults() && alone && world.rng.percent(15) {
+        let (delay, down) = (random_duration(&mut world.rng, 1, 5000), world.rng.between(3500, 8000) * MS);
         world.crash_after(delay, device, down);
     }
 }
 
 /// Returns a random duration in nanoseconds, biased toward short ones. The bounds are in milliseconds.
-fn length(rng: &mut Rng, low_ms: u64, high_ms: u64) -> u64 {
+fn random_duration(rng: &mut Rng, low_ms: u64, high_ms: u64) -> u64 {
     let ceiling = rng.between(low_ms, high_ms);
     rng.between(low_ms, ceiling) * MS
 }
 
 /// Ends all faults. Crashed nodes restart as scheduled.
 pub(super) fn heal(world: &mut World) {
-    world.stormy = false;
+    world.faulty = false;
     world.network.heal();
     super::decay::heal(world);
     let now = world.now;
     for node in world.nodes.values_mut() {
-        (node.slow_until, node.mdm_cut_until, node.full) = (0, 0, false);
+        (node.slow_until, node.mdm_blocked_until, node.full) = (0, 0, false);
         // A running pause ends by itself.
         debug_assert!(node.paused_until < now + 10_000 * MS);
     }
@@ -132,8 +132,8 @@ pub(super) fn heal(world: &mut World) {
 
 impl World {
     /// Returns whether random faults are enabled.
-    fn strikes(&self) -> bool {
-        self.stormy && !self.spared
+    fn injects_faults(&self) -> bool {
+        self.faulty && !self.spared
     }
 
     pub(super) fn pause(&mut self, device: DeviceId, length: u64) {
@@ -141,14 +141,14 @@ impl World {
         let node = self.nodes.get_mut(&device).expect("known node");
         if node.up && node.paused_until < self.now {
             node.paused_until = until;
-            self.at(until, Happening::Resume(device));
-            self.fall_silent(device, 500);
+            self.at(until, SimEvent::Resume(device));
+            self.mark_unresponsive(device, 500);
         }
     }
 
-    /// Marks a device unresponsive. That is no proof of death (S8) unless `Bug::SilenceIsProof` is injected.
-    pub(super) fn fall_silent(&mut self, device: DeviceId, within: u64) {
-        if self.planted.is(Bug::SilenceIsProof) {
+    /// Marks a device unresponsive. That is no proof of death (S8) unless `Bug::TimeoutIsProof` is injected.
+    pub(super) fn mark_unresponsive(&mut self, device: DeviceId, within: u64) {
+        if self.planted.is(Bug::TimeoutIsProof) {
             self.prove_dead(device, within);
         }
     }

@@ -30,7 +30,7 @@ struct Zone {
 
 impl Zone {
     /// Returns the zone of a write that was issued at `at` and is neither acknowledged nor read.
-    const fn asked(at: Moment) -> Self {
+    const fn issued(at: Moment) -> Self {
         Self {
             written_from: at,
             earliest_end: Moment::MAX,
@@ -54,7 +54,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn write_called(&mut self, register: Register, value: u64, at: Moment) {
-        self.zones.entry(register).or_default().insert(value, Zone::asked(at));
+        self.zones.entry(register).or_default().insert(value, Zone::issued(at));
     }
 
     pub(super) fn write_returned(&mut self, register: Register, value: u64, at: Moment) {
@@ -64,7 +64,7 @@ impl History {
     }
 
     /// Records the version with which a write was acknowledged.
-    pub(super) fn write_placed(&mut self, register: Register, value: u64, version: Version) {
+    pub(super) fn write_versioned(&mut self, register: Register, value: u64, version: Version) {
         if let Some(zone) = self.zones.entry(register).or_default().get_mut(&value) {
             zone.version = Some(version);
         }
@@ -99,7 +99,7 @@ impl History {
             });
             for zone in values.values_mut() {
                 let Zone { version, flushed, .. } = *zone;
-                *zone = Zone { version, flushed, ..Zone::asked(zone.written_from) };
+                *zone = Zone { version, flushed, ..Zone::issued(zone.written_from) };
             }
         }
     }
@@ -148,7 +148,7 @@ impl History {
         for (_, values) in self.zones.iter_mut().filter(|((of, _), _)| chunk(*of)) {
             values.remove(&0);
             for zone in values.values_mut() {
-                *zone = Zone::asked(zone.written_from);
+                *zone = Zone::issued(zone.written_from);
             }
         }
     }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ChunkId, ChunkIndex, LayerId};
-use pflex_proto::tree::{Counts, Merge, Tree, View};
+use pflex_proto::tree::{LayerResolution, Merge, Tree, View};
 
-use crate::replication::{BlockRun, ChunkImage, Extent, Fill, LayerBlock, LayerSums, Living, Sums};
+use crate::replication::{BlockRun, ChunkDelta, Extent, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};
 
 use super::store::{BLOCK, BLOCKS, Chunk, Data, Image, PgStore};
 
@@ -57,7 +57,7 @@ impl Chunk {
     }
 
     /// Returns the blocks that a volume with this view reads.
-    pub(super) fn seen(&self, view: &View, index: ChunkIndex) -> [u64; BLOCKS] {
+    pub(super) fn visible(&self, view: &View, index: ChunkIndex) -> [u64; BLOCKS] {
         let mut seen = [0; BLOCKS];
         for (layer, blocks) in self.all() {
             let end = usize::from(view.blocks(layer, index));
@@ -69,10 +69,10 @@ impl Chunk {
     }
 
     /// Returns the content of each live layer, which is the same on equal replicas however far they have merged.
-    pub(super) fn living(&self, tree: &Tree, index: ChunkIndex) -> Layers {
+    pub(super) fn live_layers(&self, tree: &Tree, index: ChunkIndex) -> Layers {
         let mut all = self.all();
         merge_all(&mut all, tree, index);
-        all.into_iter().filter_map(|(layer, blocks)| Some((living_of(tree, layer)?, blocks))).collect()
+        all.into_iter().filter_map(|(layer, blocks)| Some((live_layer_of(tree, layer)?, blocks))).collect()
     }
 
     /// Performs all merges that `tree` allows. Returns whether anything changed.
@@ -86,23 +86,23 @@ impl Chunk {
     }
 
     /// Returns whether `layer` has all these blocks, so that writing them needs no reservation.
-    pub(super) fn has_room(&self, layer: LayerId, extent: Extent) -> bool {
+    pub(super) fn is_allocated(&self, layer: LayerId, extent: Extent) -> bool {
         let blocks = self.above.get(&layer).copied().unwrap_or_default();
         blocks_of(extent).all(|block| blocks[block].is_some())
     }
 }
 
 /// Returns the chunk stack that `chunk` belongs to.
-pub(super) const fn place_of(chunk: ChunkId) -> ChunkId {
+pub(super) const fn stack_of(chunk: ChunkId) -> ChunkId {
     ChunkId { layer: LayerId(0), ..chunk }
 }
 
 /// Returns the live layer that `layer` merges into; `None` if it is unreferenced.
-fn living_of(tree: &Tree, layer: LayerId) -> Option<LayerId> {
-    match tree.counts(layer) {
-        Counts::As(living) => Some(living),
-        Counts::OfNobody => None,
-        Counts::Newer => Some(layer),
+fn live_layer_of(tree: &Tree, layer: LayerId) -> Option<LayerId> {
+    match tree.resolve(layer) {
+        LayerResolution::Live(living) => Some(living),
+        LayerResolution::Unreferenced => None,
+        LayerResolution::Newer => Some(layer),
     }
 }
 
@@ -113,20 +113,20 @@ pub(super) fn blocks_of(extent: Extent) -> std::ops::Range<usize> {
 
 impl Image {
     /// Applies a delta using the tree that it was made with (L11).
-    pub(super) fn put_layers(&mut self, id: ChunkId, image: &ChunkImage<Data>, tree: &Tree) {
+    pub(super) fn put_layers(&mut self, id: ChunkId, image: &ChunkDelta<Data>, tree: &Tree) {
         let (chunk, bad) = (self.chunks.entry(id).or_default(), &mut self.bad);
         let present: Vec<LayerId> = chunk.all().into_keys().collect();
         let mut put = |layer, block, value| {
             bad.remove(&(ChunkId { layer, ..id }, block));
             chunk.put(layer, block, value);
         };
-        for BlockRun { layer, first_block, blocks, fill } in &image.runs {
+        for BlockRun { layer, first_block, blocks, content } in &image.runs {
             for (index, block) in (usize::from(*first_block)..).take(usize::from(*blocks)).enumerate() {
-                match fill {
-                    Fill::Data(data) => put(*layer, block, Some(data[index])),
-                    Fill::Zeros => panic!("zeros are values here"),
-                    Fill::NotHere => {
-                        let same = |of: &&LayerId| *of == layer || tree.counts(**of) == Counts::As(*layer);
+                match content {
+                    RunContent::Data(data) => put(*layer, block, Some(data[index])),
+                    RunContent::Zeros => panic!("zeros are values here"),
+                    RunContent::Absent => {
+                        let same = |of: &&LayerId| *of == layer || tree.resolve(**of) == LayerResolution::Live(*layer);
                         present.iter().filter(same).for_each(|of| put(*of, block, None));
                     }
                 }
@@ -137,19 +137,19 @@ impl Image {
 
 /// Unreadable blocks, tracked per layer. Values are unique, so a block can be followed through merges by its value.
 impl Image {
-    fn bad_of(&self, id: ChunkId) -> Vec<(LayerId, usize, u64)> {
+    fn bad_blocks(&self, id: ChunkId) -> Vec<(LayerId, usize, u64)> {
         let Some(all) = self.chunks.get(&id).map(Chunk::all) else { return Vec::new() };
-        let of = self.bad.iter().filter(|(chunk, _)| place_of(*chunk) == id);
+        let of = self.bad.iter().filter(|(chunk, _)| stack_of(*chunk) == id);
         of.filter_map(|(chunk, block)| Some((chunk.layer, *block, all.get(&chunk.layer)?[*block]?))).collect()
     }
 
     /// Merges a chunk stack's layers; bad blocks move along. Returns whether anything changed.
     pub(super) fn merge(&mut self, id: ChunkId, tree: &Tree) -> bool {
-        let bad = self.bad_of(id);
+        let bad = self.bad_blocks(id);
         let Some(chunk) = self.chunks.get_mut(&id) else { return false };
         let merges = chunk.merge(tree, id.index);
         let all = chunk.all();
-        self.bad.retain(|(of, _)| place_of(*of) != id);
+        self.bad.retain(|(of, _)| stack_of(*of) != id);
         for (_, block, value) in bad {
             let there = all.iter().find(|(_, blocks)| blocks[block] == Some(value));
             self.bad.extend(there.map(|(layer, _)| (ChunkId { layer: *layer, ..id }, block)));
@@ -158,11 +158,11 @@ impl Image {
     }
 
     /// Repairs a bad block only if the layer, position and data match what was lost (S13).
-    pub(super) fn repair(&mut self, id: ChunkId, of: &Living, extent: Extent, data: &Data) {
+    pub(super) fn repair(&mut self, id: ChunkId, of: &LiveLayer, extent: Extent, data: &Data) {
         let (Some(tree), Some(block)) = (&of.tree, blocks_of(extent).next()) else { return };
-        let bad = self.bad_of(id).into_iter();
+        let bad = self.bad_blocks(id).into_iter();
         let same = |(layer, at, value): &(LayerId, usize, u64)| {
-            living_of(tree, *layer) == Some(of.layer) && *at == block && data[..] == [*value]
+            live_layer_of(tree, *layer) == Some(of.layer) && *at == block && data[..] == [*value]
         };
         for (layer, ..) in bad.filter(same) {
             self.bad.remove(&(ChunkId { layer, ..id }, block));
@@ -173,9 +173,9 @@ impl Image {
 impl PgStore {
     /// Returns the unreadable blocks of the live layers.
     pub(super) fn bad_layers(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerBlock> {
-        let living = self.living(chunk, tree);
-        let bad = self.applied.bad_of(chunk).into_iter().filter_map(|(layer, block, value)| {
-            let layer = living_of(tree, layer)?;
+        let living = self.live_layers(chunk, tree);
+        let bad = self.applied.bad_blocks(chunk).into_iter().filter_map(|(layer, block, value)| {
+            let layer = live_layer_of(tree, layer)?;
             let shows = living.get(&layer).is_some_and(|blocks| blocks[block] == Some(value));
             shows.then_some(LayerBlock { layer, block: block as u16 })
         });
@@ -186,13 +186,13 @@ impl PgStore {
     pub(super) fn sees_bad(&self, chunk: ChunkId, seen: &[u64; BLOCKS], extent: Extent) -> bool {
         let is_seen =
             |(_, block, value): &(LayerId, usize, u64)| blocks_of(extent).contains(block) && seen[*block] == *value;
-        self.applied.bad_of(chunk).iter().any(is_seen)
+        self.applied.bad_blocks(chunk).iter().any(is_seen)
     }
 
     /// Corrupts a block of a live layer.
-    pub(super) fn spoil_layer(&mut self, chunk: ChunkId, tree: &Tree, at: LayerBlock) {
+    pub(super) fn corrupt_layer(&mut self, chunk: ChunkId, tree: &Tree, at: LayerBlock) {
         let block = usize::from(at.block);
-        let value = self.living(chunk, tree).get(&at.layer).and_then(|blocks| blocks[block]);
+        let value = self.live_layers(chunk, tree).get(&at.layer).and_then(|blocks| blocks[block]);
         let all = self.applied.chunks.get(&chunk).map(Chunk::all).unwrap_or_default();
         let holder = all.iter().find(|(_, blocks)| value.is_some() && blocks[block] == value);
         for image in [&mut self.applied, &mut self.durable] {
@@ -202,15 +202,15 @@ impl PgStore {
 
     /// Returns the live layers that have `block`.
     pub(super) fn layers_with(&self, chunk: ChunkId, tree: &Tree, block: usize) -> Vec<LayerId> {
-        self.living(chunk, tree)
+        self.live_layers(chunk, tree)
             .into_iter()
             .filter(|(_, blocks)| blocks[block].is_some())
             .map(|(layer, _)| layer)
             .collect()
     }
 
-    fn living(&self, chunk: ChunkId, tree: &Tree) -> Layers {
-        self.applied.chunks.get(&chunk).map(|copy| copy.living(tree, chunk.index)).unwrap_or_default()
+    fn live_layers(&self, chunk: ChunkId, tree: &Tree) -> Layers {
+        self.applied.chunks.get(&chunk).map(|copy| copy.live_layers(tree, chunk.index)).unwrap_or_default()
     }
 
     pub(super) fn layer_sums(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerSums> {
@@ -224,18 +224,18 @@ impl PgStore {
                 sums: blocks.iter().flatten().map(|value| *value as u32).collect(),
             }
         };
-        self.living(chunk, tree).into_iter().map(of).collect()
+        self.live_layers(chunk, tree).into_iter().map(of).collect()
     }
 
     /// Returns a delta of at most `BLOCKS` values, the limit of one message. `top_first` reverses the layer order.
-    pub(super) fn layered_difference(
+    pub(super) fn layered_delta(
         &self,
         chunk: ChunkId,
         tree: &std::sync::Arc<Tree>,
         theirs: &[LayerSums],
         top_first: bool,
-    ) -> Option<ChunkImage<Data>> {
-        let own = self.living(chunk, tree);
+    ) -> Option<ChunkDelta<Data>> {
+        let own = self.live_layers(chunk, tree);
         let sum = |layer: LayerId, block: usize| {
             let of = theirs.iter().find(|sums| sums.layer == layer)?;
             let place = (of.written[0] & ((1 << block) - 1)).count_ones() as usize;
@@ -262,17 +262,17 @@ impl PgStore {
                 return None;
             }
             room -= usize::from(value.is_some());
-            let fill = value.map_or(Fill::NotHere, |value| Fill::Data(vec![value]));
-            runs.push(BlockRun { layer, first_block: block as u16, blocks: 1, fill });
+            let content = value.map_or(RunContent::Absent, |value| RunContent::Data(vec![value]));
+            runs.push(BlockRun { layer, first_block: block as u16, blocks: 1, content });
         }
         let version = self.version(chunk);
-        Some(ChunkImage { version, tree: Some(std::sync::Arc::clone(tree)), runs, more })
+        Some(ChunkDelta { version, tree: Some(std::sync::Arc::clone(tree)), runs, more })
     }
 
     /// Reads blocks of one live layer; `None` if any is absent or bad.
-    pub(super) fn read_living(&self, chunk: ChunkId, of: &Living, extent: Extent) -> Option<Data> {
+    pub(super) fn read_layer(&self, chunk: ChunkId, of: &LiveLayer, extent: Extent) -> Option<Data> {
         let tree = of.tree.as_ref().expect("a place with layers");
-        let blocks = self.living(chunk, tree).remove(&of.layer)?;
+        let blocks = self.live_layers(chunk, tree).remove(&of.layer)?;
         let bad = self.bad_layers(chunk, tree);
         let read = |block: usize| {
             blocks[block].filter(|_| !bad.contains(&LayerBlock { layer: of.layer, block: block as u16 }))
@@ -292,6 +292,6 @@ pub(super) fn sums(store: &PgStore, chunk: ChunkId, tree: Option<std::sync::Arc<
     }
 }
 
-pub(super) fn of_base(blocks: Vec<u16>) -> Vec<LayerBlock> {
-    blocks.into_iter().map(LayerBlock::of_base).collect()
+pub(super) fn in_base_layer(blocks: Vec<u16>) -> Vec<LayerBlock> {
+    blocks.into_iter().map(LayerBlock::in_base_layer).collect()
 }

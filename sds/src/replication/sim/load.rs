@@ -3,19 +3,19 @@
 use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, Epoch, LayerId, OperationId, PgId, VtreeId};
 
 use crate::replication::{
-    ClientFlush, ClientRead, ClientWrite, CoreConfig, Event, Extent, Outcome, Refusal, RequestId, WriteKind,
+    ClientFlush, ClientRead, ClientWrite, CoreConfig, Event, Extent, Outcome, PgRejection, RequestId, WriteKind,
 };
 
 use super::client::{Action, Pending};
-use super::doubling::Groups;
+use super::doubling::PgLayout;
 use super::store::{BLOCKS, Data, ZEROS};
-use super::world::{Happening, Item, MS, World};
+use super::world::{Item, MS, SimEvent, World};
 
 pub(super) const CHUNKS_PER_PG: u64 = 3;
 
 /// A client request in transit.
 #[derive(Clone, Debug)]
-pub(super) struct ToServe {
+pub(super) struct SimRequest {
     client: usize,
     pending: u64,
     epoch: Epoch,
@@ -25,19 +25,19 @@ pub(super) struct ToServe {
 
 impl World {
     pub(super) fn call(&mut self, client: usize) {
-        if !self.stormy {
+        if !self.faulty {
             return;
         }
-        let wholes = self.wholes();
+        let wholes = self.parent_pgs();
         let pg = *self.rng.pick(&wholes);
         if self.mdm.writeback && self.rng.percent(12) {
-            let half = self.groups.doubled && self.rng.percent(50);
-            return self.begin_flush(client, if half { self.groups.half(pg) } else { pg });
+            let half = self.layout.is_split && self.rng.percent(50);
+            return self.begin_flush(client, if half { self.layout.child(pg) } else { pg });
         }
         let mut chunk = chunk(pg, self.rng.below(CHUNKS_PER_PG));
         let mut block = self.rng.below(BLOCKS as u64) as usize;
         let mut blocks = self.rng.between(1, (BLOCKS - block) as u64) as usize;
-        if self.crowds() {
+        if self.targets_hot_stack() {
             (chunk, block, blocks) = (self::chunk(wholes[0], 0), 0, BLOCKS);
         }
         let reads = self.rng.percent(50);
@@ -46,8 +46,8 @@ impl World {
     }
 
     /// Returns the PGs from before the split, from which chunk ids are derived.
-    fn wholes(&self) -> Vec<PgId> {
-        self.mdm.pgs().into_iter().filter(|pg| !self.groups.is_half(*pg)).collect()
+    fn parent_pgs(&self) -> Vec<PgId> {
+        self.mdm.pgs().into_iter().filter(|pg| !self.layout.is_child(*pg)).collect()
     }
 
     pub(super) fn begin(
@@ -76,7 +76,7 @@ impl World {
             }
             Action::Write(self.clients[client].next_operation(), values)
         };
-        let pg = self.groups.of(chunk);
+        let pg = self.layout.pg_of(chunk);
         let pending = Pending { pg, chunk, volume, block, blocks, action, called, tries: 0, fua };
         let pending = self.clients[client].call(pending);
         self.resend(client, pending, 0);
@@ -112,15 +112,15 @@ impl World {
             self.check_history()?;
             self.memory_losses += 1;
             self.next += 1;
-            let groups = self.groups;
-            self.history.lose_unflushed(self.next, |of| groups.of(of) == pg);
+            let groups = self.layout;
+            self.history.lose_unflushed(self.next, |of| groups.pg_of(of) == pg);
         }
         Ok(())
     }
 
     /// Reads every block there is, to see what survived.
     pub(super) fn read_everything(&mut self) {
-        for pg in self.wholes() {
+        for pg in self.parent_pgs() {
             for index in 0..CHUNKS_PER_PG {
                 let chunk = chunk(pg, index);
                 for volume in self.all_volumes() {
@@ -132,8 +132,8 @@ impl World {
 
     /// Issues writes that would create a chunk and cancels them during their space reservation (S4, S9).
     pub(super) fn write_and_discard(&mut self) -> Result<(), String> {
-        for chunk in self.wholes().into_iter().map(|pg| chunk(pg, CHUNKS_PER_PG)) {
-            let pg = self.groups.of(chunk);
+        for chunk in self.parent_pgs().into_iter().map(|pg| chunk(pg, CHUNKS_PER_PG)) {
+            let pg = self.layout.pg_of(chunk);
             let config = self.mdm.config(pg).clone();
             // A newly appointed primary may not know the PG yet.
             let Some(device) = config.primary.filter(|device| self.nodes[device].pgs.contains_key(&pg)) else {
@@ -181,22 +181,22 @@ impl World {
             promoted += 1;
             let store = &self.nodes[&device].stores[&pg].applied;
             halves += store.chunks.values().filter(|chunk| chunk.version.is_none()).count() as u64;
-            self.give_up_writes(pg);
+            self.abandon_writes(pg);
             self.history.lose(|of| (0..CHUNKS_PER_PG).any(|index| chunk(pg, index) == of));
-            self.oracle.lose();
+            self.oracle.forget_operations();
         }
         Ok((promoted, halves))
     }
 
     /// Abandons a PG's pending writes and FLUSHes. A partly resynced replica may have a write's data without its
     /// operation id, so a resend would run twice: a forced promotion also gives up that part of S7.
-    fn give_up_writes(&mut self, pg: PgId) {
+    fn abandon_writes(&mut self, pg: PgId) {
         for client in 0..self.clients.len() {
             let pending = &mut self.clients[client].pending;
             let before = pending.len();
             pending.retain(|_, pending| pending.pg != pg || matches!(pending.action, Action::Read));
             for _ in pending.len()..before {
-                self.after(MS, Happening::Call(client));
+                self.after(MS, SimEvent::Call(client));
             }
         }
     }
@@ -207,7 +207,7 @@ impl World {
         };
         body.tries += 1;
         if !matches!(body.action, Action::Flush(..)) {
-            body.pg = self.groups.of(body.chunk);
+            body.pg = self.layout.pg_of(body.chunk);
         }
         let body = body.clone();
         let low_water = self.clients[client].low_water();
@@ -219,45 +219,45 @@ impl World {
             Some(_) | None => *self.rng.pick(&replicas),
         };
         let (epoch, tries) = (config.epoch, body.tries);
-        let request = ToServe { client, pending, epoch, body, low_water };
+        let request = SimRequest { client, pending, epoch, body, low_water };
         let copies = if self.rng.percent(5) { 2 } else { 1 };
         for _ in 0..copies {
-            if !self.stormy || !self.rng.percent(3) {
+            if !self.faulty || !self.rng.percent(3) {
                 let delay = self.client_delay();
                 self.node_after(delay, to, Item::Request(request.clone()));
             }
         }
-        let patience = self.rng.between(100, 600) * MS;
-        self.after(patience, Happening::Resend(client, pending, tries));
+        let timeout = self.rng.between(100, 600) * MS;
+        self.after(timeout, SimEvent::Resend(client, pending, tries));
     }
 
     pub(super) fn client_delay(&mut self) -> u64 {
         if self.rng.percent(3) { self.rng.below(900 * MS) } else { self.rng.between(MS / 20, 2 * MS) }
     }
 
-    pub(super) fn serve(&mut self, device: DeviceId, request: ToServe) -> Result<(), String> {
+    pub(super) fn serve(&mut self, device: DeviceId, request: SimRequest) -> Result<(), String> {
         self.next += 1;
         let id = RequestId(self.next);
-        let ToServe { client, pending, epoch, body, low_water } = request;
+        let SimRequest { client, pending, epoch, body, low_water } = request;
         let (pg, chunk, extent) = (body.pg, body.chunk, body.extent());
         let node = &self.nodes[&device];
         // If client and device disagree about the split, the request never reaches a state machine.
-        let groups = Groups { doubled: node.doubled, ..self.groups };
-        if groups.of(chunk) != pg && !matches!(body.action, Action::Flush(..)) {
+        let groups = PgLayout { is_split: node.is_split, ..self.layout };
+        if groups.pg_of(chunk) != pg && !matches!(body.action, Action::Flush(..)) {
             return Ok(());
         }
         if !matches!(body.action, Action::Flush(..)) {
-            self.ask_for_zeros(device, pg, chunk)?;
+            self.query_zeros(device, pg, chunk)?;
         }
         let Some(store) = self.nodes[&device].stores.get(&pg) else { return Ok(()) };
         let Some(head) = self.head_of(body.volume) else { return Ok(()) };
         let copy = store.applied.chunks.get(&chunk);
-        let creates_chunk = match head.is_above() {
-            true => copy.is_none_or(|copy| !copy.has_room(head.layer, extent)),
+        let creates_chunk = match head.is_upper_layer() {
+            true => copy.is_none_or(|copy| !copy.is_allocated(head.layer, extent)),
             false => copy.is_none(),
         };
         self.requests.insert((device, id), (client, pending, chunk));
-        super::decay::aim_at_request(self, device, pg, chunk);
+        super::decay::corrupt_before_request(self, device, pg, chunk);
         let event = match body.action {
             Action::Read => Event::Read(ClientRead { request: id, epoch, chunk, head, extent }),
             Action::Write(operation, data) => Event::Write(ClientWrite {
@@ -292,7 +292,7 @@ impl World {
             return Err(format!("request {request:?} was answered twice"));
         };
         let asked = self.clients[client].pending.get(&pending);
-        self.oracle.answer(self.now, &self.nodes, device, (pg, chunk), &outcome, asked)?;
+        self.oracle.check_reply(self.now, &self.nodes, device, (pg, chunk), &outcome, asked)?;
         if let (Outcome::Flushed { .. }, Some(Action::Flush(named, _))) = (&outcome, asked.map(|asked| &asked.action))
             && self.nodes[&device].pgs[&pg].config().is_none_or(|config| config.volatility != *named)
         {
@@ -301,9 +301,9 @@ impl World {
             // them.
             return Err(format!("S14: pg {pg}: a flush of {named} succeeds, and that memory is gone"));
         }
-        if !self.stormy || !self.rng.percent(3) {
+        if !self.faulty || !self.rng.percent(3) {
             let delay = self.client_delay();
-            self.after(delay, Happening::Reply(client, pending, outcome));
+            self.after(delay, SimEvent::Reply(client, pending, outcome));
         }
         Ok(())
     }
@@ -314,26 +314,26 @@ impl World {
         let Some(body) = self.clients[client].pending.get(&pending).cloned() else { return Ok(()) };
         match (outcome, &body.action) {
             (Outcome::Written { version, volatility }, Action::Write(operation, values)) => {
-                self.oracle.executed(self.clients[client].key, *operation, version)?;
+                self.oracle.check_executed(self.clients[client].key, *operation, version)?;
                 for (index, value) in values.iter().enumerate() {
                     let register = (body.register(), body.block + index);
                     self.history.write_returned(register, *value, returned);
-                    self.history.write_placed(register, *value, version);
+                    self.history.write_versioned(register, *value, version);
                     if body.fua {
                         self.history.flushed(register, *value);
                     }
                 }
                 let written = values.iter().enumerate();
                 let written = written.map(|(index, value)| ((body.register(), body.block + index), *value));
-                let pg = self.groups.of(body.chunk);
+                let pg = self.layout.pg_of(body.chunk);
                 self.clients[client].acknowledged(pg, body.chunk, volatility, version, written);
             }
             (Outcome::Read { data }, Action::Read) => {
                 for (index, value) in data.iter().enumerate() {
-                    self.saw(&body, body.block + index, *value, returned)?;
+                    self.record_read(&body, body.block + index, *value, returned)?;
                 }
             }
-            (Outcome::Refused(Refusal::OldOperation), Action::Write(operation, _)) => {
+            (Outcome::Refused(PgRejection::OldOperation), Action::Write(operation, _)) => {
                 return Err(format!("{operation:?} was forgotten while its client still waits"));
             }
             (Outcome::Flushed { .. }, Action::Flush(_, covered)) => {
@@ -362,7 +362,7 @@ impl World {
                     }
                 }
             }
-            (Outcome::Refused(Refusal::LostMemory { named, .. }), Action::Flush(..)) => {
+            (Outcome::Refused(PgRejection::LostMemory { named, .. }), Action::Flush(..)) => {
                 if named == self.mdm.config(body.pg).volatility {
                     return Err(format!(
                         "S14: pg {}: a flush of {named} is refused, and that memory is there",
@@ -374,7 +374,7 @@ impl World {
             }
             (Outcome::Refused(_), _) => {
                 let pause = self.rng.between(5, 40) * MS;
-                self.after(pause, Happening::Resend(client, pending, body.tries));
+                self.after(pause, SimEvent::Resend(client, pending, body.tries));
                 return Ok(());
             }
             (outcome, action) => return Err(format!("{action:?} was answered with {outcome:?}")),
@@ -382,7 +382,7 @@ impl World {
         self.clients[client].pending.remove(&pending);
         self.finished_operations += 1;
         let pause = self.rng.between(0, 50) * MS;
-        self.after(pause, Happening::Call(client));
+        self.after(pause, SimEvent::Call(client));
         Ok(())
     }
 

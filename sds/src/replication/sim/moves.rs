@@ -11,56 +11,56 @@ use crate::replication::planted::Bug;
 use crate::replication::{CoreConfig, Event, Pg, RoleName};
 
 use super::rng::Rng;
-use super::world::{Happening, MS, World};
+use super::world::{MS, SimEvent, World};
 
 /// How long a replica must be unassigned before it is deleted. In production this is a minute.
 const GRACE_NS: u64 = 400 * MS;
 
 /// A device's knowledge of a PG's placement.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct Assignment {
     epoch: Epoch,
     /// This device is assigned a replica, or is in the in-sync set.
-    mine: bool,
+    is_assigned: bool,
     /// This device's replica is the source of a move.
-    leaves: bool,
+    is_move_source: bool,
     /// All replicas are in sync and the PG has a primary.
-    whole: bool,
+    is_healthy: bool,
     /// The map is at least as new as this incarnation's registration.
     trusted: bool,
 }
 
 /// The garbage collection stage of a stale replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stage {
-    Away { since: u64 },
-    Forgetting { until: u64 },
-    Dropping,
+pub(super) enum GcStage {
+    Unassigned { since: u64 },
+    DeletingConfig { until: u64 },
+    DeletingChunks,
 }
 
 /// A PG's configuration and placement, as delivered by a map update.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct PgUpdate {
     pub(super) config: CoreConfig,
     pub(super) joiners: Vec<Member>,
     pub(super) replicas: Vec<DeviceId>,
     pub(super) leaving: Option<DeviceId>,
     pub(super) trusted: bool,
     /// The map is from after the PG split.
-    pub(super) doubled: bool,
+    pub(super) is_split: bool,
     /// The revision of the trees in that map.
     pub(super) trees: usize,
 }
 
 /// The state of the MDM's rebalancing.
-pub(super) struct Plans {
+pub(super) struct Rebalancer {
     rng: Rng,
     draining: Option<(DeviceId, u64)>,
     /// The number of stale replicas fully deleted.
     pub(super) dropped: u64,
 }
 
-impl Plans {
+impl Rebalancer {
     pub(super) fn new(seed: u64) -> Self {
         Self { rng: Rng::new(seed ^ 0x0de5_70ca_51de), draining: None, dropped: 0 }
     }
@@ -69,7 +69,7 @@ impl Plans {
 impl World {
     /// Starts random drains and moves. Called in each MDM round of the fault phase.
     pub(super) fn plan_moves(&mut self) {
-        let (now, stormy) = (self.now, self.stormy);
+        let (now, stormy) = (self.now, self.faulty);
         let devices: Vec<DeviceId> = self.nodes.keys().copied().collect();
         let Some(plans) = &mut self.plans else { return };
         if !stormy || plans.draining.is_some_and(|(_, until)| now > until) {
@@ -100,17 +100,17 @@ impl World {
             if made {
                 self.made.push((target, pg));
             } else if lead && from.is_none() {
-                self.mdm.move_lead(pg, target);
+                self.mdm.move_primary(pg, target);
             }
         }
         for (device, pg) in std::mem::take(&mut self.made) {
-            self.ensure_copy(device, pg);
+            self.ensure_replica(device, pg);
         }
     }
 
     /// Creates a replica's store and state machine if missing, as the driver does when it first sees a PG.
-    fn ensure_copy(&mut self, device: DeviceId, pg: PgId) {
-        let (now, planted) = (self.now, self.planted);
+    fn ensure_replica(&mut self, device: DeviceId, pg: PgId) {
+        let (now, injected) = (self.now, self.planted);
         let node = self.nodes.get_mut(&device).expect("known node");
         node.stores.entry(pg).or_default();
         if !node.up || node.pgs.contains_key(&pg) {
@@ -118,7 +118,7 @@ impl World {
         }
         let (own, clock) = (node.member(), node.clock(now));
         let recovered = node.stores[&pg].applied.recovered();
-        let mut core = Pg::with_planted(pg, own, recovered, &node.leases, planted);
+        let mut core = Pg::with_injected_bug(pg, own, recovered, &node.leases, injected);
         for member in node.connected.clone() {
             core.handle(clock, &node.leases, Event::PeerConnected(member), &mut Vec::new());
         }
@@ -126,85 +126,93 @@ impl World {
     }
 
     /// Delivers a configuration to a device (`worker::placement`, `worker::departed`).
-    pub(super) fn configure(&mut self, device: DeviceId, pg: PgId, told: Told) -> Result<(), String> {
-        let Told { config, joiners, replicas, leaving, trusted, doubled, trees } = told;
-        self.take_trees(device, trees)?;
-        if doubled && !self.nodes[&device].doubled {
-            self.sort(device)?;
+    pub(super) fn configure(&mut self, device: DeviceId, pg: PgId, update: PgUpdate) -> Result<(), String> {
+        let PgUpdate { config, joiners, replicas, leaving, trusted, is_split, trees } = update;
+        self.deliver_trees(device, trees)?;
+        if is_split && !self.nodes[&device].is_split {
+            self.split_on(device)?;
         }
-        let mine = replicas.contains(&device) || config.in_sync.iter().any(|member| member.device == device);
+        let is_assigned = replicas.contains(&device) || config.in_sync.iter().any(|member| member.device == device);
         let copies = replicas.len() - usize::from(leaving.is_some());
         let early = self.planted.is(Bug::DropLeaving);
-        let whole = config.primary.is_some() && config.in_sync.len() >= if early { copies } else { replicas.len() };
-        let place = Place { epoch: config.epoch, mine, leaves: leaving == Some(device), whole, trusted };
+        let is_healthy =
+            config.primary.is_some() && config.in_sync.len() >= if early { copies } else { replicas.len() };
+        let assignment = Assignment {
+            epoch: config.epoch,
+            is_assigned,
+            is_move_source: leaving == Some(device),
+            is_healthy,
+            trusted,
+        };
         let node = self.nodes.get_mut(&device).expect("known node");
-        if node.places.get(&pg).is_some_and(|known| known.epoch > place.epoch) {
+        if node.assignments.get(&pg).is_some_and(|known| known.epoch > assignment.epoch) {
             return Ok(());
         }
-        node.places.insert(pg, place);
+        node.assignments.insert(pg, assignment);
         if !node.stores.contains_key(&pg) {
             return Ok(());
         }
-        let half = node.departed.get(&pg) == Some(&Stage::Dropping);
-        if mine && !half {
-            node.departed.remove(&pg);
+        let half = node.stale_replicas.get(&pg) == Some(&GcStage::DeletingChunks);
+        if is_assigned && !half {
+            node.stale_replicas.remove(&pg);
         }
         // A partly deleted replica must not take part in its PG.
-        if half && !self.planted.is(Bug::ActOnHalfCopy) {
+        if half && !self.planted.is(Bug::UsePartlyDeleted) {
             return Ok(());
         }
-        if mine && !half {
+        if is_assigned && !half {
             node.stores.get_mut(&pg).expect("seen above").row = true;
         }
         self.step(device, pg, Event::Config { config, joiners })
     }
 
     /// Advances the garbage collection of a device's stale replicas. Called on each tick.
-    pub(super) fn look_for_departed(&mut self, device: DeviceId) -> Result<(), String> {
+    pub(super) fn advance_gc(&mut self, device: DeviceId) -> Result<(), String> {
         let early = self.planted.is(Bug::DropLeaving);
-        let places: BTreeMap<PgId, Place> = self.nodes[&device].places.clone();
-        for (pg, place) in places {
-            let away = place.trusted && (!place.mine || (early && place.leaves));
+        let places: BTreeMap<PgId, Assignment> = self.nodes[&device].assignments.clone();
+        for (pg, assignment) in places {
+            let away = assignment.trusted && (!assignment.is_assigned || (early && assignment.is_move_source));
             let node = self.nodes.get_mut(&device).expect("known node");
             let (Some(store), Some(core)) = (node.stores.get_mut(&pg), node.pgs.get(&pg)) else { continue };
-            let stage = node.departed.get(&pg).copied();
+            let stage = node.stale_replicas.get(&pg).copied();
             let next = match stage {
                 // Never delete by an outdated map: the replica might be in the in-sync set.
-                Some(Stage::Dropping) if !place.trusted => stage,
-                Some(Stage::Dropping) if !store.drop_some() => stage,
-                Some(Stage::Dropping) => {
-                    node.departed.remove(&pg);
-                    node.dropped_in.insert(pg, place.epoch);
+                Some(GcStage::DeletingChunks) if !assignment.trusted => stage,
+                Some(GcStage::DeletingChunks) if !store.drop_some() => stage,
+                Some(GcStage::DeletingChunks) => {
+                    node.stale_replicas.remove(&pg);
+                    node.dropped_in.insert(pg, assignment.epoch);
                     self.dropped(device, pg)?;
                     continue;
                 }
                 _ if !away => None,
-                None if store.row => Some(Stage::Away { since: self.now }),
+                None if store.row => Some(GcStage::Unassigned { since: self.now }),
                 None => None,
-                Some(Stage::Away { since }) => {
+                Some(GcStage::Unassigned { since }) => {
                     let status = core.status();
                     let left = early
-                        || status.epoch == place.epoch && matches!(status.role, RoleName::Joiner | RoleName::Outside);
-                    let due = self.now >= since + GRACE_NS && place.whole;
+                        || status.epoch == assignment.epoch
+                            && matches!(status.role, RoleName::Joiner | RoleName::Outside);
+                    let due = self.now >= since + GRACE_NS && assignment.is_healthy;
                     match due && left {
-                        true => Some(Stage::Forgetting { until: self.now + self.decay.below(100) * MS }),
+                        true => Some(GcStage::DeletingConfig { until: self.now + self.decay.below(100) * MS }),
                         false => stage,
                     }
                 }
-                Some(Stage::Forgetting { until }) if self.now < until => {
+                Some(GcStage::DeletingConfig { until }) if self.now < until => {
                     if self.planted.is(Bug::DropChunksFirst) {
                         store.drop_some();
                     }
                     stage
                 }
-                Some(Stage::Forgetting { .. }) => {
+                Some(GcStage::DeletingConfig { .. }) => {
                     store.row = false;
-                    Some(Stage::Dropping)
+                    Some(GcStage::DeletingChunks)
                 }
             };
             match next {
-                Some(stage) => drop(node.departed.insert(pg, stage)),
-                None => drop(node.departed.remove(&pg)),
+                Some(stage) => drop(node.stale_replicas.insert(pg, stage)),
+                None => drop(node.stale_replicas.remove(&pg)),
             }
         }
         Ok(())
@@ -216,24 +224,24 @@ impl World {
             plans.dropped += 1;
         }
         if !self.planted.is(Bug::KeepMarkOfDropped) {
-            self.step(device, pg, Event::Emptied)?;
+            self.step(device, pg, Event::ReplicaDeleted)?;
         }
         let delay = self.mdm_delay(device);
         let incarnation = self.nodes[&device].incarnation;
-        self.after(delay, Happening::Fetch(device, incarnation, pg));
+        self.after(delay, SimEvent::Fetch(device, incarnation, pg));
         Ok(())
     }
 
     /// Checks that no device keeps chunks of a PG that it is not assigned (S19).
-    pub(super) fn no_rests(&self) -> Result<(), String> {
+    pub(super) fn check_no_stale_chunks(&self) -> Result<(), String> {
         for (device, node) in &self.nodes {
             for (pg, store) in &node.stores {
                 let left: Vec<&ChunkId> = store.durable.chunks.keys().collect();
                 if !self.mdm.replicas(*pg).contains(device) && !left.is_empty() {
-                    let (place, stage) = (node.places.get(pg), node.departed.get(pg));
+                    let (assignment, stage) = (node.assignments.get(pg), node.stale_replicas.get(pg));
                     let core = node.pgs.get(pg).map(|core| core.status());
                     return Err(format!(
-                        "pg {pg}: {device} has no place for it and keeps {} chunks: {place:?}, {stage:?}, {core:?}",
+                        "pg {pg}: {device} has no place for it and keeps {} chunks: {assignment:?}, {stage:?}, {core:?}",
                         left.len()
                     ));
                 }

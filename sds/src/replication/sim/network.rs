@@ -18,7 +18,7 @@ struct Link {
     /// Nothing arrives before this.
     blocked_until: u64,
     /// The in-flight messages of each sender, as (event id, arrival time).
-    under_way: HashMap<DeviceId, Vec<(u64, u64)>>,
+    in_flight: HashMap<DeviceId, Vec<(u64, u64)>>,
 }
 
 /// The links between all pairs of devices.
@@ -39,7 +39,7 @@ impl Network {
             return None;
         }
         let delay = if rng.percent(2) { rng.below(300 * MS) } else { rng.between(MS / 50, 2 * MS) };
-        let under_way = link.under_way.entry(from).or_default();
+        let under_way = link.in_flight.entry(from).or_default();
         under_way.retain(|(_, arrives)| *arrives >= now);
         // In order within the connection.
         let last = under_way.last().map_or(0, |(_, arrives)| *arrives);
@@ -48,7 +48,7 @@ impl Network {
 
     pub(super) fn sent(&mut self, from: DeviceId, to: DeviceId, id: u64, arrives: u64) {
         let link = self.links.entry(pair(from, to)).or_default();
-        link.under_way.entry(from).or_default().push((id, arrives));
+        link.in_flight.entry(from).or_default().push((id, arrives));
     }
 
     pub(super) fn connect(&mut self, now: u64, pair: Pair) -> bool {
@@ -59,12 +59,12 @@ impl Network {
     }
 
     /// Breaks a connection and returns each direction's in-flight messages in order; `None` if it was down.
-    pub(super) fn cut(&mut self, pair: Pair) -> Option<Vec<Vec<u64>>> {
+    pub(super) fn disconnect(&mut self, pair: Pair) -> Option<Vec<Vec<u64>>> {
         let link = self.links.entry(pair).or_default();
         if !std::mem::take(&mut link.up) {
             return None;
         }
-        let mut directions: Vec<_> = link.under_way.drain().collect();
+        let mut directions: Vec<_> = link.in_flight.drain().collect();
         directions.sort_unstable_by_key(|(from, _)| *from);
         Some(directions.into_iter().map(|(_, sent)| sent.into_iter().map(|(id, _)| id).collect()).collect())
     }

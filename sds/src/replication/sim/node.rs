@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId};
 
-use crate::replication::planted::Planted;
+use crate::replication::planted::InjectedBug;
 use crate::replication::{CoreConfig, Effect, Event, Leases, Pg, Time};
 
-use super::doubling::Groups;
+use super::doubling::PgLayout;
 use super::mdm::member;
-use super::moves::{Place, Stage};
+use super::moves::{Assignment, GcStage};
 use super::rng::Rng;
 use super::store::{Data, PgStore};
-use super::volumes::Permission;
+use super::volumes::MergePermit;
 
 /// A simulated device.
 pub(super) struct Node {
@@ -28,25 +28,25 @@ pub(super) struct Node {
     pub(super) paused_until: u64,
     pub(super) slow_until: u64,
     /// No message to or from the MDM gets through before this.
-    pub(super) mdm_cut_until: u64,
+    pub(super) mdm_blocked_until: u64,
     /// The peers that this incarnation believes are connected.
     pub(super) connected: Vec<Member>,
-    /// This incarnation's knowledge of PG placement; `departed` has the replicas being garbage collected.
-    pub(super) places: BTreeMap<PgId, Place>,
-    pub(super) departed: BTreeMap<PgId, Stage>,
+    /// This incarnation's knowledge of PG placement; `stale_replicas` has the replicas being garbage collected.
+    pub(super) assignments: BTreeMap<PgId, Assignment>,
+    pub(super) stale_replicas: BTreeMap<PgId, GcStage>,
     /// Fully deleted replicas, with the epoch in which they were unassigned.
     pub(super) dropped_in: BTreeMap<PgId, Epoch>,
     /// The device has performed the PG split. Persistent across crashes.
-    pub(super) doubled: bool,
+    pub(super) is_split: bool,
     /// PGs whose replica was reverted to an older disk image, with the epoch. It counts only in later epochs.
-    pub(super) older_in: BTreeMap<PgId, Epoch>,
+    pub(super) rolled_back_in: BTreeMap<PgId, Epoch>,
     /// The next store change fails for want of space.
     pub(super) full: bool,
     /// The revision of the newest persisted layer trees; `may_merge` says which revision it may merge by.
     pub(super) trees: usize,
-    pub(super) may_merge: Arc<Permission>,
+    pub(super) may_merge: Arc<MergePermit>,
     /// When the watermarks were last persisted.
-    rested: u64,
+    last_idle_flush: u64,
     /// The clock's speed in parts per thousand; it starts at `offset`.
     rate: u64,
     offset: u64,
@@ -66,17 +66,17 @@ impl Node {
             flush_ends: HashMap::new(),
             paused_until: 0,
             slow_until: 0,
-            mdm_cut_until: 0,
+            mdm_blocked_until: 0,
             connected: Vec::new(),
-            places: BTreeMap::new(),
-            departed: BTreeMap::new(),
+            assignments: BTreeMap::new(),
+            stale_replicas: BTreeMap::new(),
             dropped_in: BTreeMap::new(),
-            doubled: false,
-            older_in: BTreeMap::new(),
+            is_split: false,
+            rolled_back_in: BTreeMap::new(),
             full: false,
             trees: 0,
             may_merge: Arc::default(),
-            rested: 0,
+            last_idle_flush: 0,
             rate,
             offset,
         };
@@ -90,10 +90,10 @@ impl Node {
 
     /// Returns whether this device still has the data that it had as a member of `config`. A primary with a stale
     /// configuration may not know that the replica has since been deleted, and perhaps recreated.
-    pub(super) fn counts_in(&self, config: &CoreConfig, groups: Groups) -> bool {
+    pub(super) fn counts_in(&self, config: &CoreConfig, groups: PgLayout) -> bool {
         self.store_of(config.pg, groups).is_some_and(|store| store.row)
             && self.dropped_in.get(&config.pg).is_none_or(|lost| *lost <= config.epoch)
-            && self.older_in.get(&config.pg).is_none_or(|lost| *lost < config.epoch)
+            && self.rolled_back_in.get(&config.pg).is_none_or(|lost| *lost < config.epoch)
     }
 
     pub(super) fn clock(&self, now: u64) -> Time {
@@ -101,7 +101,7 @@ impl Node {
     }
 
     /// Starts a new incarnation from the disk's contents (S2).
-    pub(super) fn open(&mut self, now: u64, planted: Planted) {
+    pub(super) fn open(&mut self, now: u64, injected: InjectedBug) {
         self.incarnation = self.incarnation.next();
         self.up = true;
         self.full = false;
@@ -109,25 +109,27 @@ impl Node {
         (self.paused_until, self.slow_until) = (0, 0);
         self.flush_ends.clear();
         self.connected.clear();
-        self.places.clear();
+        self.assignments.clear();
         // Data without a configuration row is a partly deleted replica.
-        let rests = self.stores.iter().filter(|(_, store)| store.is_rest());
-        self.departed = rests.map(|(pg, _)| (*pg, Stage::Dropping)).collect();
+        let rests = self.stores.iter().filter(|(_, store)| store.is_partly_deleted());
+        self.stale_replicas = rests.map(|(pg, _)| (*pg, GcStage::DeletingChunks)).collect();
         self.leases = Leases::new(self.member(), self.clock(now));
         let own = self.member();
         self.pgs = self
             .stores
             .iter()
-            .map(|(id, store)| (*id, Pg::with_planted(*id, own, store.applied.recovered(), &self.leases, planted)))
+            .map(|(id, store)| {
+                (*id, Pg::with_injected_bug(*id, own, store.applied.recovered(), &self.leases, injected))
+            })
             .collect();
     }
 
     /// Persists the watermarks of idle PGs once a second, as the real store does.
-    pub(super) fn rest(&mut self, now: u64) {
+    pub(super) fn flush_if_idle(&mut self, now: u64) {
         const EVERY_NS: u64 = 1_000_000_000;
-        if now / EVERY_NS != self.rested / EVERY_NS {
-            self.rested = now;
-            self.stores.values_mut().for_each(PgStore::rest);
+        if now / EVERY_NS != self.last_idle_flush / EVERY_NS {
+            self.last_idle_flush = now;
+            self.stores.values_mut().for_each(PgStore::flush_if_idle);
         }
     }
 
@@ -145,7 +147,7 @@ impl Node {
         if let Event::Config { config, .. } = &event {
             // A member's incarnation has registered, so its earlier ones are dead.
             for member in &config.in_sync {
-                self.leases.ended(member.device, Incarnation(member.incarnation.0.saturating_sub(1)));
+                self.leases.mark_dead(member.device, Incarnation(member.incarnation.0.saturating_sub(1)));
             }
         }
         if let Some(pg) = self.pgs.get_mut(&pg) {

@@ -17,25 +17,25 @@ use super::faults;
 use super::oracle::Oracle;
 use super::settle;
 use super::store::Image;
-use super::world::{Happening, MS, World};
+use super::world::{MS, SimEvent, World};
 
 /// The number of disk reverts in one run.
-const TIMES: u32 = 4;
+const ROLLBACKS: u32 = 4;
 /// Longer than any fault or request outlasts the fault phase.
 const QUIET: u64 = 5_000 * MS;
 
 /// Runs one seed. Returns the number of reverted replicas that lost writes, and of replicas removed for that.
-pub(super) fn run_with_older_disks(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
+pub(super) fn run_with_disk_rollback(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, seed.is_multiple_of(3));
     let devices: Vec<DeviceId> = world.nodes.keys().copied().collect();
     let mut older = 0;
-    for _ in 0..TIMES {
+    for _ in 0..ROLLBACKS {
         let device = *world.rng.pick(&devices);
-        storm(&mut world)?;
+        run_fault_phase(&mut world)?;
         let until = world.now + super::RECOVERY;
-        world.run(until, |world| world.is_whole(device))?;
+        world.run(until, |world| world.is_fully_in_sync(device))?;
         let disk = world.disk(device);
-        storm(&mut world)?;
+        run_fault_phase(&mut world)?;
         faults::heal(&mut world);
         settle(&mut world, "after the storm")?;
         if world.mdm.writeback {
@@ -55,11 +55,11 @@ pub(super) fn run_with_older_disks(seed: u64, bug: Option<Bug>) -> Result<(u64, 
                 world.crash(*device, down * MS);
             }
         }
-        older += world.put_back(device, disk);
+        older += world.restore_disk(device, disk);
         // Read immediately: clients must never see the old data.
         world.read_everything();
         let until = world.now + super::RECOVERY;
-        world.run(until, |world| world.nodes.values().all(|node| node.up && world.mdm.knows(node.member())))?;
+        world.run(until, |world| world.nodes.values().all(|node| node.up && world.mdm.is_registered(node.member())))?;
         settle(&mut world, "after a disk went back")?;
         world.read_everything();
         settle(&mut world, "after reading everything")?;
@@ -67,22 +67,22 @@ pub(super) fn run_with_older_disks(seed: u64, bug: Option<Bug>) -> Result<(u64, 
         let late = world.now + QUIET;
         world.run(late, |_| false)?;
         for pg in world.mdm.pgs() {
-            Oracle::identical(&world.nodes, pg, world.mdm.replicas(pg), None)?;
+            Oracle::check_identical(&world.nodes, pg, world.mdm.replicas(pg), None)?;
         }
-        world.begin_storm();
+        world.begin_fault_phase();
     }
     Ok((older, world.mdm.excluded))
 }
 
-fn storm(world: &mut World) -> Result<(), String> {
+fn run_fault_phase(world: &mut World) -> Result<(), String> {
     let end = world.now + world.rng.between(500, 6000) * MS;
     world.run(end, |_| false).map(drop)
 }
 
 impl World {
     /// Returns whether every replica on the device is in sync in the current epoch and knows it.
-    fn is_whole(&self, device: DeviceId) -> bool {
-        let in_sync = |role| matches!(role, RoleName::Serving | RoleName::Backup { opened: true });
+    fn is_fully_in_sync(&self, device: DeviceId) -> bool {
+        let in_sync = |role| matches!(role, RoleName::Serving | RoleName::Secondary { opened: true });
         let mut cores = self.nodes[&device].pgs.iter();
         self.nodes[&device].up
             && cores.all(|(pg, core)| in_sync(core.status().role) && core.epoch() == Some(self.mdm.config(*pg).epoch))
@@ -97,24 +97,24 @@ impl World {
     }
 
     /// Restores a disk image to a powered-off device. Returns the number of replicas that lost writes.
-    fn put_back(&mut self, device: DeviceId, mut disk: BTreeMap<PgId, Image>) -> u64 {
+    fn restore_disk(&mut self, device: DeviceId, mut disk: BTreeMap<PgId, Image>) -> u64 {
         let mut older = 0;
         let node = self.nodes.get_mut(&device).expect("known node");
         for (pg, store) in &mut node.stores {
             let image = disk.remove(pg).unwrap_or_default();
             older += u64::from(image.chunks != store.durable.chunks);
-            store.put_back(image);
-            node.older_in.insert(*pg, self.mdm.config(*pg).epoch);
+            store.restore(image);
+            node.rolled_back_in.insert(*pg, self.mdm.config(*pg).epoch);
         }
         older
     }
 
     /// Restarts the load and the faults.
-    fn begin_storm(&mut self) {
-        self.stormy = true;
+    fn begin_fault_phase(&mut self) {
+        self.faulty = true;
         for client in 0..self.clients.len() {
             for _ in 0..5 {
-                self.after(MS, Happening::Call(client));
+                self.after(MS, SimEvent::Call(client));
             }
         }
         self.next_fault_after(500 * MS);

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, HashMap};
 use pflex_proto::ids::{ChunkId, DeviceId, OperationId, PgId, Sequence, Version};
 use pflex_proto::tree::Tree;
 
-use crate::replication::{ClientKey, Outcome, Refusal, RoleName};
+use crate::replication::{ClientKey, Outcome, PgRejection, RoleName};
 
 use super::client::{Action, Pending};
-use super::doubling::Groups;
-use super::layered::place_of;
+use super::doubling::PgLayout;
+use super::layered::stack_of;
 use super::node::Node;
 use super::store::{BLOCKS, Chunk, Data, Image};
 
 /// The state needed to check the invariants.
 pub(super) struct Oracle {
-    groups: Groups,
+    layout: PgLayout,
     /// S4: a version always has the same content on every replica.
     contents: HashMap<(ChunkId, Version), Chunk>,
     /// S7: the version with which each operation was first acknowledged.
@@ -23,24 +23,30 @@ pub(super) struct Oracle {
     /// S1: the highest watermark a serving primary had.
     committed: HashMap<PgId, Sequence>,
     /// Faults have ended, so every in-sync replica is reachable.
-    pub(super) calm: bool,
+    pub(super) faults_ended: bool,
 }
 
 impl Oracle {
-    pub(super) fn new(groups: Groups) -> Self {
+    pub(super) fn new(layout: PgLayout) -> Self {
         let (contents, executed, committed) = (HashMap::new(), HashMap::new(), HashMap::new());
-        Self { groups, contents, executed, committed, calm: false }
+        Self { layout, contents, executed, committed, faults_ended: false }
     }
 
     /// Checks that a changed chunk has the same content as every other replica with that version (S4).
-    pub(super) fn versions(&mut self, pg: PgId, image: &Image, id: ChunkId, tree: Option<&Tree>) -> Result<(), String> {
+    pub(super) fn check_versions(
+        &mut self,
+        pg: PgId,
+        image: &Image,
+        id: ChunkId,
+        tree: Option<&Tree>,
+    ) -> Result<(), String> {
         let chunk = image.chunks.get(&id);
         if let Some((chunk, version)) = chunk.and_then(|chunk| Some((chunk, chunk.version?))) {
             let known = self.contents.entry((id, version)).or_insert_with(|| chunk.clone());
             let same = match tree {
                 None => known.blocks == chunk.blocks,
                 // Replicas may have merged layers differently and at different times (L11).
-                Some(tree) => known.living(tree, id.index) == chunk.living(tree, id.index),
+                Some(tree) => known.live_layers(tree, id.index) == chunk.live_layers(tree, id.index),
             };
             if !same {
                 return Err(format!("S4: pg {pg} chunk {id} {version} is {chunk:?} here, {known:?} elsewhere"));
@@ -51,7 +57,7 @@ impl Oracle {
 
     /// Checks a primary's claim that a block is lost: every other in-sync replica that it knows of must lack the block
     /// too (S13).
-    pub(super) fn unreadable(
+    pub(super) fn check_unreadable(
         &self,
         nodes: &BTreeMap<DeviceId, Node>,
         device: DeviceId,
@@ -60,14 +66,15 @@ impl Oracle {
     ) -> Result<(), String> {
         let in_sync = nodes[&device].pgs[&pg].config().map(|config| config.in_sync.clone()).unwrap_or_default();
         let others: Vec<_> = in_sync.iter().filter(|member| member.device != device).collect();
-        let store = |device: DeviceId| nodes[&device].store_with(chunk, self.groups);
+        let store = |device: DeviceId| nodes[&device].store_with(chunk, self.layout);
         // Match the block in any layer.
-        let of_it = |(of, at): &(ChunkId, usize), block| place_of(*of) == chunk && *at == block;
+        let of_it = |(of, at): &(ChunkId, usize), block| stack_of(*of) == chunk && *at == block;
         let bad = |device: DeviceId, block| {
             store(device).is_some_and(|store| store.applied.bad.iter().any(|at| of_it(at, block)))
         };
         // Under load, the primary's bad block may have been overwritten since.
-        let lost = |block| (bad(device, block) || !self.calm) && others.iter().all(|member| bad(member.device, block));
+        let lost =
+            |block| (bad(device, block) || !self.faults_ended) && others.iter().all(|member| bad(member.device, block));
         if !(0..BLOCKS).any(lost) {
             return Err(format!("S13: pg {pg}: {device} gives {chunk} up, and an in-sync copy has it"));
         }
@@ -75,11 +82,11 @@ impl Oracle {
     }
 
     /// Forgets executed operations after a forced promotion, which may make resends run again (S12).
-    pub(super) fn lose(&mut self) {
+    pub(super) fn forget_operations(&mut self) {
         self.executed.clear();
     }
 
-    pub(super) fn executed(
+    pub(super) fn check_executed(
         &mut self,
         client: ClientKey,
         operation: OperationId,
@@ -93,14 +100,14 @@ impl Oracle {
     }
 
     /// Checks that no replica's watermark exceeds what a primary has committed (S1).
-    pub(super) fn watermark(
+    pub(super) fn check_watermark(
         &mut self,
         nodes: &BTreeMap<DeviceId, Node>,
         device: DeviceId,
         pg: PgId,
     ) -> Result<(), String> {
         let Some(status) = nodes[&device].pgs.get(&pg).map(|replica| replica.status()) else { return Ok(()) };
-        let whole = self.committed.get(&self.groups.whole(pg)).copied().unwrap_or_default();
+        let whole = self.committed.get(&self.layout.parent(pg)).copied().unwrap_or_default();
         let committed = self.committed.entry(pg).or_default();
         // A PG created by a split inherits its parent's watermark.
         *committed = (*committed).max(whole);
@@ -113,7 +120,7 @@ impl Oracle {
     }
 
     /// Checks a reply as it is sent to a client.
-    pub(super) fn answer(
+    pub(super) fn check_reply(
         &mut self,
         now: u64,
         nodes: &BTreeMap<DeviceId, Node>,
@@ -124,11 +131,12 @@ impl Oracle {
     ) -> Result<(), String> {
         // A node that has not split yet may serve the chunk in the parent PG. A FLUSH names a PG, not a chunk.
         let is_flush = matches!(outcome, Outcome::Flushed { .. });
-        let here = |node: &Node| if is_flush { pg } else { Groups { doubled: node.doubled, ..self.groups }.of(chunk) };
+        let here =
+            |node: &Node| if is_flush { pg } else { PgLayout { is_split: node.is_split, ..self.layout }.pg_of(chunk) };
         let store =
-            |device: DeviceId, chunk| nodes[&device].store_with(chunk, self.groups).expect("a member has a store");
+            |device: DeviceId, chunk| nodes[&device].store_with(chunk, self.layout).expect("a member has a store");
         match outcome {
-            Outcome::Refused(Refusal::Unreadable) => return self.unreadable(nodes, device, pg, chunk),
+            Outcome::Refused(PgRejection::Unreadable) => return self.check_unreadable(nodes, device, pg, chunk),
             Outcome::Refused(_) => return Ok(()),
             Outcome::Read { .. } => {
                 let config = nodes[&device].pgs[&pg].config();
@@ -143,11 +151,11 @@ impl Oracle {
                 let Some(Action::Flush(_, covered)) = asked.map(|asked| &asked.action) else { return Ok(()) };
                 let config = nodes[&device].pgs[&pg].config().expect("it serves");
                 let in_sync =
-                    config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.groups));
+                    config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout));
                 for (member, (chunk, version)) in in_sync.flat_map(|member| covered.iter().map(move |of| (member, of)))
                 {
                     // The split made moved chunks durable, and they may be elsewhere; the history shows any loss.
-                    if (Groups { doubled: nodes[&member.device].doubled, ..self.groups }).of(*chunk) != pg {
+                    if (PgLayout { is_split: nodes[&member.device].is_split, ..self.layout }).pg_of(*chunk) != pg {
                         continue;
                     }
                     let copy = store(member.device, *chunk).durable.chunks.get(chunk);
@@ -166,7 +174,7 @@ impl Oracle {
                 let config = nodes[&device].pgs[&pg].config().expect("it serves");
                 let durable = !config.writeback || asked.is_some_and(|asked| asked.fua);
                 for member in
-                    config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.groups))
+                    config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout))
                 {
                     let node = &nodes[&member.device];
                     if !durable && (!node.up || node.member() != *member) {
@@ -195,11 +203,11 @@ impl Oracle {
     }
 
     /// Checks that no space is reserved once no write is waiting (S4).
-    pub(super) fn nothing_set_aside(nodes: &BTreeMap<DeviceId, Node>) -> Result<(), String> {
+    pub(super) fn check_no_reservations(nodes: &BTreeMap<DeviceId, Node>) -> Result<(), String> {
         for (device, node) in nodes {
             for (pg, store) in &node.stores {
-                if !store.reserved.is_empty() || store.promised > 0 {
-                    let (chunks, blocks) = (&store.reserved, store.promised);
+                if !store.reserved.is_empty() || store.reserved_slots > 0 {
+                    let (chunks, blocks) = (&store.reserved, store.reserved_slots);
                     return Err(format!("S4: pg {pg} on {device} keeps space for nobody: {chunks:?}, {blocks} blocks"));
                 }
             }
@@ -208,7 +216,7 @@ impl Oracle {
     }
 
     /// Checks that a replica with a configuration row has none of its chunks deleted (S19).
-    pub(super) fn no_half_copies(&self, node: &Node) -> Result<(), String> {
+    pub(super) fn check_no_partial_replicas(&self, node: &Node) -> Result<(), String> {
         let half = |store: &&super::store::PgStore| store.row && store.dropped > 0;
         match node.stores.iter().find(|(_, store)| half(store)) {
             Some((pg, _)) => Err(format!("S19: pg {pg} on {}: half a copy has the row of a whole one", node.device)),
@@ -217,7 +225,7 @@ impl Oracle {
     }
 
     /// Checks that idle in-sync replicas are identical (I4).
-    pub(super) fn identical(
+    pub(super) fn check_identical(
         nodes: &BTreeMap<DeviceId, Node>,
         pg: PgId,
         devices: &[DeviceId],
@@ -225,8 +233,9 @@ impl Oracle {
     ) -> Result<(), String> {
         let images: Vec<_> = devices.iter().map(|device| (device, &nodes[device].stores[&pg].durable)).collect();
         let living = |image: &Image| {
-            let of =
-                |(id, chunk): (&ChunkId, &Chunk)| (*id, chunk.version, tree.map(|tree| chunk.living(tree, id.index)));
+            let of = |(id, chunk): (&ChunkId, &Chunk)| {
+                (*id, chunk.version, tree.map(|tree| chunk.live_layers(tree, id.index)))
+            };
             image.chunks.iter().map(of).collect::<Vec<_>>()
         };
         for pair in images.windows(2) {

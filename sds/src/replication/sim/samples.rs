@@ -5,7 +5,7 @@ use pflex_proto::ids::{DeviceId, PgId};
 use crate::replication::planted::Bug;
 use crate::replication::{Effect, Event, Extent, Sums, VerifiedChunk};
 
-use super::layered::{of_base, sums};
+use super::layered::{in_base_layer, sums};
 use super::store::Data;
 use super::world::World;
 
@@ -18,35 +18,35 @@ impl World {
             }
             Effect::ListVersions { round, above } => Event::Listed { round, entries: store.list(above) },
             Effect::ReadSums { round, chunk, tree } => Event::SumsRead { round, chunk, sums: sums(store, chunk, tree) },
-            Effect::ReadDifference { round, chunk, theirs: Sums::Plain(theirs) } => {
-                Event::DifferenceRead { round, chunk, image: store.difference(chunk, &theirs) }
+            Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
+                Event::DeltaRead { round, chunk, image: store.delta(chunk, &theirs) }
             }
-            Effect::ReadDifference { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
-                let image = store.layered_difference(chunk, &tree, &theirs, self.next.is_multiple_of(2));
-                Event::DifferenceRead { round, chunk, image }
+            Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
+                let image = store.layered_delta(chunk, &tree, &theirs, self.next.is_multiple_of(2));
+                Event::DeltaRead { round, chunk, image }
             }
             Effect::FindUnreadable { round, chunk, tree, extent } => {
                 let blocks = match tree {
-                    None => of_base(store.unreadable(chunk, extent)),
+                    None => in_base_layer(store.unreadable(chunk, extent)),
                     Some(tree) => store.bad_layers(chunk, &tree),
                 };
                 let version = store.version(chunk);
                 Event::UnreadableFound { round, chunk, version, blocks }
             }
-            Effect::ReadBlocks { round, chunk, of, extent } => {
-                let mut data = match &of.tree {
+            Effect::ReadBlocks { round, chunk, live_layer, extent } => {
+                let mut data = match &live_layer.tree {
                     None => store.read(chunk, None, extent),
-                    Some(_) => store.read_living(chunk, &of, extent),
+                    Some(_) => store.read_layer(chunk, &live_layer, extent),
                 };
                 if self.planted.is(Bug::RepairUnverified) {
                     data = data.or_else(|| Some(vec![u64::MAX]));
                 }
                 let version = store.version(chunk);
-                Event::BlocksRead { round, chunk, of, extent, version, data }
+                Event::BlocksRead { round, chunk, live_layer, extent, version, data }
             }
             Effect::Verify { round, chunk, tree } => {
                 let bad = match &tree {
-                    None => of_base(store.unreadable(chunk, Extent::CHUNK)),
+                    None => in_base_layer(store.unreadable(chunk, Extent::CHUNK)),
                     Some(tree) => store.bad_layers(chunk, tree),
                 };
                 let (version, sums) = (store.version(chunk), sums(store, chunk, tree));

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use pflex_proto::ids::{ChunkId, LayerId, Sequence, Version, VolatilityId};
 use pflex_proto::tree::{Tree, View};
 
-use crate::replication::operations::Operations;
-use crate::replication::planted::{Bug, Planted};
+use crate::replication::operations::OperationTable;
+use crate::replication::planted::{Bug, InjectedBug};
 use crate::replication::{
-    BlockRun, ChunkEntry, ChunkImage, Effect, EffectTicket, Extent, Fill, OrderedWrite, Recovered, WriteKind,
+    BlockRun, ChunkDelta, ChunkEntry, Effect, EffectTicket, Extent, OrderedWrite, Recovered, RunContent, WriteKind,
 };
 
-use super::layered::{Layers, blocks_of, place_of};
+use super::layered::{Layers, blocks_of, stack_of};
 use super::rng::Rng;
 
 /// Blocks of a model chunk.
@@ -43,9 +43,9 @@ pub(super) struct Chunk {
 #[derive(Clone, Default)]
 pub(super) struct Image {
     pub(super) chunks: BTreeMap<ChunkId, Chunk>,
-    pub(super) operations: Operations,
+    pub(super) operations: OperationTable,
     pub(super) watermark: Sequence,
-    lineage: VolatilityId,
+    mark_volatility: VolatilityId,
     pub(super) floor: Sequence,
     /// Blocks that cannot be read; their checksums are known.
     pub(super) bad: BTreeSet<(ChunkId, usize)>,
@@ -60,7 +60,7 @@ pub(super) struct PgStore {
     /// Chunks with a space reservation.
     pub(super) reserved: BTreeSet<ChunkId>,
     /// Reserved block slots; `taken` are those released for the next write.
-    pub(super) promised: u32,
+    pub(super) reserved_slots: u32,
     pub(super) taken: u32,
     /// The first failed ticket; neither it nor later ones are executed.
     pub(super) failed: Option<EffectTicket>,
@@ -74,7 +74,7 @@ impl Image {
     fn apply(&mut self, effect: &Effect<Data>, volatility: VolatilityId) {
         match effect.clone() {
             Effect::Apply { write, watermark, .. } => {
-                self.note(watermark, volatility);
+                self.raise_watermark(watermark, volatility);
                 self.write(&write);
             }
             Effect::FixChunk { chunk, image, operations, .. } => {
@@ -85,27 +85,27 @@ impl Image {
             Effect::MarkUnsynced { chunk, .. } => self.chunks.entry(chunk).or_default().version = None,
             Effect::WriteBlocks { chunk, image, .. } => self.put(chunk, &image),
             Effect::SetVersion { chunk, version, .. } => self.version(chunk, version),
-            Effect::Repair { chunk, of, extent, data, .. } if of.tree.is_some() => {
-                self.repair(chunk, &of, extent, &data)
+            Effect::Repair { chunk, live_layer, extent, data, .. } if live_layer.tree.is_some() => {
+                self.repair(chunk, &live_layer, extent, &data)
             }
             Effect::Repair { chunk, extent, data, .. } => {
                 let first_block = (extent.offset / BLOCK) as u16;
-                let (layer, blocks, fill) = (LayerId(0), data.len() as u16, Fill::Data(data));
-                self.blocks(chunk, &[BlockRun { layer, first_block, blocks, fill }]);
+                let (layer, blocks, content) = (LayerId(0), data.len() as u16, RunContent::Data(data));
+                self.blocks(chunk, &[BlockRun { layer, first_block, blocks, content }]);
             }
             Effect::ReplaceOperations { operations, watermark, last, .. } => {
                 self.operations.replace(&operations);
                 self.floor = self.floor.max(last);
-                (self.watermark, self.lineage) = (watermark, volatility);
+                (self.watermark, self.mark_volatility) = (watermark, volatility);
             }
             other => panic!("not a store change: {other:?}"),
         }
     }
 
     /// Raises the stored watermark.
-    pub(super) fn note(&mut self, watermark: Sequence, volatility: VolatilityId) {
+    pub(super) fn raise_watermark(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
-            (self.watermark, self.lineage) = (watermark, volatility);
+            (self.watermark, self.mark_volatility) = (watermark, volatility);
         }
     }
 
@@ -134,7 +134,7 @@ impl Image {
         }
     }
 
-    fn put(&mut self, id: ChunkId, image: &ChunkImage<Data>) {
+    fn put(&mut self, id: ChunkId, image: &ChunkDelta<Data>) {
         match &image.tree {
             Some(tree) => self.put_layers(id, image, tree),
             None => self.blocks(id, &image.runs),
@@ -146,7 +146,7 @@ impl Image {
         for run in runs {
             for block in 0..usize::from(run.blocks) {
                 self.bad.remove(&(id, usize::from(run.first_block) + block));
-                let value = run.fill.data().map_or(0, |data| data[block]);
+                let value = run.content.data().map_or(0, |data| data[block]);
                 chunk.blocks[usize::from(run.first_block) + block] = value;
             }
         }
@@ -158,7 +158,7 @@ impl Image {
             Some(version) => self.chunks.entry(chunk).or_default().version = Some(version),
             None => {
                 self.chunks.remove(&chunk);
-                self.bad.retain(|(of, _)| place_of(*of) != chunk);
+                self.bad.retain(|(of, _)| stack_of(*of) != chunk);
             }
         }
     }
@@ -169,12 +169,12 @@ impl Image {
         let executed = operations.entries.iter().map(|entry| entry.version);
         let highest = chunks.chain(executed).map(|version| version.sequence).max().unwrap_or_default();
         let highest = highest.max(self.floor);
-        Recovered { highest, watermark: self.watermark, lineage: self.lineage, operations }
+        Recovered { highest, watermark: self.watermark, mark_volatility: self.mark_volatility, operations }
     }
 }
 
 /// Returns the chunk that an effect changes; `None` if it applies to the whole PG.
-pub(super) fn place(effect: &Effect<Data>) -> Option<ChunkId> {
+pub(super) fn affected_chunk(effect: &Effect<Data>) -> Option<ChunkId> {
     match effect {
         Effect::Apply { write, .. } => Some(write.chunk),
         Effect::FixChunk { chunk, .. }
@@ -194,11 +194,11 @@ impl PgStore {
         effect: Effect<Data>,
         volatility: VolatilityId,
         fails: bool,
-        planted: Planted,
+        injected: InjectedBug,
     ) -> bool {
         if let Effect::Repair { chunk, version, .. } = &effect
             && self.version(*chunk) != Some(*version)
-            && !planted.is(Bug::RepairFromOtherVersion)
+            && !injected.is(Bug::RepairFromOtherVersion)
         {
             return false;
         }
@@ -215,7 +215,7 @@ impl PgStore {
             return true;
         }
         if let Effect::Apply { .. } | Effect::WriteBlocks { .. } | Effect::FixChunk { .. } = &effect
-            && let Some(chunk) = place(&effect)
+            && let Some(chunk) = affected_chunk(&effect)
         {
             self.reserved.remove(&chunk);
         }
@@ -227,21 +227,21 @@ impl PgStore {
     /// Merges the layers of a chunk stack without pending changes, in one crash-atomic record. Returns whether anything
     /// changed.
     pub(super) fn merge(&mut self, chunk: ChunkId, tree: &Tree) -> bool {
-        if !self.rests(chunk) || self.version(chunk).is_none() {
+        if !self.is_idle(chunk) || self.version(chunk).is_none() {
             return false;
         }
         [&mut self.applied, &mut self.durable].map(|image| image.merge(chunk, tree))[0]
     }
 
     /// Persists the watermark if no changes are pending.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn flush_if_idle(&mut self) {
         if self.queue.is_empty() {
-            self.durable.note(self.applied.watermark, self.applied.lineage);
+            self.durable.raise_watermark(self.applied.watermark, self.applied.mark_volatility);
         }
     }
 
     /// Reverts the store to an earlier disk image.
-    pub(super) fn put_back(&mut self, image: Image) {
+    pub(super) fn restore(&mut self, image: Image) {
         debug_assert!(self.queue.is_empty(), "its power is off");
         self.applied = image.clone();
         self.durable = image;
@@ -273,7 +273,7 @@ impl PgStore {
         let mut lost: Vec<ChunkId> = Vec::new();
         let mut all = true;
         for (_, effect, volatility) in std::mem::take(&mut self.queue) {
-            match place(&effect) {
+            match affected_chunk(&effect) {
                 Some(chunk) if lost.contains(&chunk) => {}
                 Some(chunk) if rng.percent(30) => {
                     lost.push(chunk);
@@ -293,7 +293,7 @@ impl PgStore {
         }
         self.applied = self.durable.clone();
         self.reserved.clear();
-        (self.promised, self.taken) = (0, 0);
+        (self.reserved_slots, self.taken) = (0, 0);
         self.failed = None;
     }
 
@@ -301,7 +301,7 @@ impl PgStore {
     pub(super) fn read(&self, chunk: ChunkId, view: Option<&View>, extent: Extent) -> Option<Data> {
         let (blocks, sound) = match (view, self.applied.chunks.get(&chunk)) {
             (Some(view), Some(copy)) => {
-                let seen = copy.seen(view, chunk.index);
+                let seen = copy.visible(view, chunk.index);
                 (seen, !self.sees_bad(chunk, &seen, extent))
             }
             (_, _) => (self.blocks(chunk), self.unreadable(chunk, extent).is_empty()),
@@ -321,14 +321,14 @@ impl PgStore {
     }
 
     /// Returns whether no pending change affects the chunk.
-    pub(super) fn rests(&self, chunk: ChunkId) -> bool {
-        !self.queue.iter().any(|(_, effect, _)| place(effect).is_none_or(|of| of == chunk))
+    pub(super) fn is_idle(&self, chunk: ChunkId) -> bool {
+        !self.queue.iter().any(|(_, effect, _)| affected_chunk(effect).is_none_or(|of| of == chunk))
     }
 
     /// Returns whether this block has durable data that a media error could destroy.
     pub(super) fn can_lose(&self, chunk: ChunkId, block: usize) -> bool {
         let written = self.applied.chunks.get(&chunk).is_some_and(|chunk| !is_zeros(chunk.blocks[block]));
-        written && self.rests(chunk) && self.version(chunk).is_some()
+        written && self.is_idle(chunk) && self.version(chunk).is_some()
     }
 
     /// Changes a block's data so that its checksum is still valid.
@@ -339,7 +339,7 @@ impl PgStore {
     }
 
     /// Returns whether this is a partly deleted replica: data without a configuration row.
-    pub(super) fn is_rest(&self) -> bool {
+    pub(super) fn is_partly_deleted(&self) -> bool {
         !self.row && (self.dropped > 0 || !self.applied.chunks.is_empty())
     }
 
@@ -359,7 +359,7 @@ impl PgStore {
     }
 
     /// Makes a block unreadable.
-    pub(super) fn spoil(&mut self, chunk: ChunkId, block: usize) {
+    pub(super) fn corrupt(&mut self, chunk: ChunkId, block: usize) {
         self.applied.bad.insert((chunk, block));
         self.durable.bad.insert((chunk, block));
     }
@@ -383,7 +383,7 @@ impl PgStore {
     }
 
     /// Returns the delta against the checksums `theirs`; `None` if the chunk has a bad block.
-    pub(super) fn difference(&self, chunk: ChunkId, theirs: &[u32]) -> Option<ChunkImage<Data>> {
+    pub(super) fn delta(&self, chunk: ChunkId, theirs: &[u32]) -> Option<ChunkDelta<Data>> {
         if !self.unreadable(chunk, Extent::CHUNK).is_empty() {
             return None;
         }
@@ -391,11 +391,11 @@ impl PgStore {
         let blocks = self.blocks(chunk);
         let differs = |block: &usize| theirs.get(*block).copied().unwrap_or(0) != blocks[*block] as u32;
         let run = |block: usize| {
-            let fill = if blocks[block] == 0 { Fill::Zeros } else { Fill::Data(vec![blocks[block]]) };
-            BlockRun { layer: LayerId(0), first_block: block as u16, blocks: 1, fill }
+            let content = if blocks[block] == 0 { RunContent::Zeros } else { RunContent::Data(vec![blocks[block]]) };
+            BlockRun { layer: LayerId(0), first_block: block as u16, blocks: 1, content }
         };
         let runs = (0..BLOCKS).filter(differs).map(run).collect();
-        Some(ChunkImage { version, tree: None, runs, more: false })
+        Some(ChunkDelta { version, tree: None, runs, more: false })
     }
 }
 
@@ -408,12 +408,12 @@ mod tests {
     /// The model must match the real store here, or a replica loses a write that it reported durable (writeback seed
     /// 5378).
     #[test]
-    fn what_was_asked_for_before_a_failure_reaches_the_disk() {
+    fn changes_submitted_before_a_failure_become_durable() {
         let mut store = PgStore::default();
         let (chunk, version) = (ChunkId::default(), Version { epoch: Epoch(1), sequence: Sequence(1) });
         let change = |n| Effect::SetVersion { ticket: EffectTicket(n), chunk, version: Some(version) };
         let mut ask =
-            |n, effect, fails| store.change(EffectTicket(n), effect, VolatilityId(1), fails, Planted::default());
+            |n, effect, fails| store.change(EffectTicket(n), effect, VolatilityId(1), fails, InjectedBug::default());
         assert!(!ask(1, change(1), false) && ask(2, change(2), true));
         ask(3, Effect::ClearFailure { ticket: EffectTicket(3) }, false);
         assert_eq!(store.flush(EffectTicket(3)), Some(EffectTicket(3)));

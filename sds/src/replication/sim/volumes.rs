@@ -22,7 +22,7 @@ use super::history::Moment;
 use super::layered::blocks_of;
 use super::rng::Rng;
 use super::store::{BLOCKS, Data};
-use super::world::{Happening, Item, MS, World};
+use super::world::{Item, MS, SimEvent, World};
 
 /// The bit position of the volume number within a block's value.
 const VOLUME: u32 = 42;
@@ -38,7 +38,7 @@ pub(super) struct Volumes {
     /// The volumes by number; the original is 0.
     all: BTreeMap<u32, Volume>,
     last: u32,
-    permission: Arc<Permission>,
+    permission: Arc<MergePermit>,
     /// The newest tree that was sent to each device.
     sent: BTreeMap<DeviceId, usize>,
     /// The number of snapshots and clones taken, and of chunk stacks merged.
@@ -50,12 +50,12 @@ struct Volume {
     head: LayerId,
     frozen: bool,
     /// When this snapshot, or the one this clone is based on, was taken.
-    cut: Option<Moment>,
+    taken_at: Option<Moment>,
 }
 
 /// Permission to merge by a tree revision that all in-sync replicas have applied.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Permission {
+pub(super) struct MergePermit {
     tree: usize,
     /// The PG epochs at the time of the permission.
     epochs: BTreeMap<PgId, Epoch>,
@@ -75,11 +75,11 @@ impl Volumes {
     }
 
     fn settle(&mut self) {
-        self.tree.settle(&self.all.values().map(|volume| volume.head).collect());
+        self.tree.retire_unused(&self.all.values().map(|volume| volume.head).collect());
         self.trees.push(trees_of(&self.tree));
     }
 
-    fn some(&mut self, of: impl Fn(&Volume) -> bool) -> Option<u32> {
+    fn pick(&mut self, of: impl Fn(&Volume) -> bool) -> Option<u32> {
         let some: Vec<u32> =
             self.all.iter().filter(|(number, of_it)| **number > 0 && of(of_it)).map(|(n, _)| *n).collect();
         (!some.is_empty()).then(|| *self.rng.pick(&some))
@@ -91,7 +91,7 @@ impl World {
     pub(super) fn with_layers(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::new(seed, bug, seed.is_multiple_of(3));
         let tree = Tree::new();
-        let first = Volume { head: LayerId(0), frozen: false, cut: None };
+        let first = Volume { head: LayerId(0), frozen: false, taken_at: None };
         world.volumes = Some(Volumes {
             rng: Rng::new(seed ^ 0x001a_7e25),
             trees: vec![trees_of(&tree)],
@@ -102,7 +102,7 @@ impl World {
             sent: BTreeMap::new(),
             counts: (0, 0),
         });
-        world.after(MS, Happening::Volumes);
+        world.after(MS, SimEvent::Volumes);
         for device in world.nodes.keys().copied().collect::<Vec<_>>() {
             world.give_trees(device);
         }
@@ -124,7 +124,7 @@ impl World {
         let node = self.nodes.get_mut(&device).expect("known node");
         let (clock, trees) = (node.clock(now), &volumes.trees[node.trees]);
         for core in node.pgs.values_mut() {
-            core.base.apart = BLOCKS as u32;
+            core.base.max_divergence = BLOCKS as u32;
             core.handle(clock, &node.leases, Event::Trees(Arc::clone(trees)), &mut Vec::new());
         }
     }
@@ -132,7 +132,7 @@ impl World {
     /// Picks the volume for the next operation, and returns whether it is read-only.
     pub(super) fn pick_volume(&mut self) -> (u32, bool) {
         let Some(volumes) = &mut self.volumes else { return (0, false) };
-        let number = if volumes.rng.percent(50) { volumes.some(|_| true).unwrap_or(0) } else { 0 };
+        let number = if volumes.rng.percent(50) { volumes.pick(|_| true).unwrap_or(0) } else { 0 };
         (number, volumes.all[&number].frozen)
     }
 
@@ -144,13 +144,13 @@ impl World {
     pub(super) fn head_of(&self, number: u32) -> Option<Head> {
         let Some(volumes) = &self.volumes else { return Some(Head::default()) };
         let head = volumes.all.get(&number)?.head;
-        Some(Head::of(head, Arc::new(volumes.tree.view(head))))
+        Some(Head::layered(head, Arc::new(volumes.tree.view(head))))
     }
 
     /// Randomly takes a snapshot, creates a clone, deletes one of them, or disturbs a primary.
     pub(super) fn change_volumes(&mut self) -> Result<(), String> {
         let again = self.volumes.as_mut().map_or(0, |volumes| volumes.rng.between(20, 300));
-        self.after(again * MS, Happening::Volumes);
+        self.after(again * MS, SimEvent::Volumes);
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         let is_frozen = |volume: &Volume| volume.frozen;
         let (snapshots, clones) = (
@@ -158,29 +158,29 @@ impl World {
             volumes.all.values().filter(|of| !is_frozen(of)).count() - 1,
         );
         match volumes.rng.below(12) {
-            0..3 if snapshots < SNAPSHOTS && self.stormy => return self.cut_volume(),
-            3 if clones < CLONES && self.stormy => {
-                let Some(of) = volumes.some(is_frozen).map(|number| volumes.all[&number]) else { return Ok(()) };
-                let head = volumes.tree.grow(of.head).map_err(|full| full.to_string())?;
+            0..3 if snapshots < SNAPSHOTS && self.faulty => return self.take_snapshot(),
+            3 if clones < CLONES && self.faulty => {
+                let Some(of) = volumes.pick(is_frozen).map(|number| volumes.all[&number]) else { return Ok(()) };
+                let head = volumes.tree.add_layer(of.head).map_err(|full| full.to_string())?;
                 volumes.last += 1;
-                volumes.all.insert(volumes.last, Volume { head, frozen: false, cut: of.cut });
+                volumes.all.insert(volumes.last, Volume { head, frozen: false, taken_at: of.taken_at });
                 volumes.counts.0 += 1;
             }
             4..6 => {
-                let Some(number) = volumes.some(|_| true) else { return Ok(()) };
+                let Some(number) = volumes.pick(|_| true) else { return Ok(()) };
                 volumes.all.remove(&number);
-                self.call_back()?;
+                self.cancel_unordered()?;
                 self.forget_volume(number);
             }
-            6 if self.stormy => {
+            6 if self.faulty => {
                 self.end_primary(self.mdm.pgs()[0]);
                 return Ok(());
             }
             // Partition the primary from the MDM, so that it is replaced without knowing.
-            7 if self.stormy && volumes.rng.percent(20) => {
+            7 if self.faulty && volumes.rng.percent(20) => {
                 let (pg, away) = (self.mdm.pgs()[0], volumes.rng.between(3500, 6000) * MS);
                 if let Some(primary) = self.mdm.config(pg).primary {
-                    self.nodes.get_mut(&primary).expect("known node").mdm_cut_until = self.now + away;
+                    self.nodes.get_mut(&primary).expect("known node").mdm_blocked_until = self.now + away;
                 }
                 return Ok(());
             }
@@ -190,19 +190,19 @@ impl World {
         Ok(())
     }
 
-    fn cut_volume(&mut self) -> Result<(), String> {
+    fn take_snapshot(&mut self) -> Result<(), String> {
         // An unresponsive node would make the snapshot barrier fail.
         if self.nodes.values().any(|node| node.up && self.now < node.paused_until) {
             return Ok(());
         }
-        self.call_back()?;
+        self.cancel_unordered()?;
         self.next += 1;
-        let (cut, volumes) = (Some(self.next), self.volumes.as_mut().expect("a world with layers"));
+        let (taken_at, volumes) = (Some(self.next), self.volumes.as_mut().expect("a world with layers"));
         let head = volumes.all[&0].head;
-        let next = volumes.tree.grow(head).map_err(|full| full.to_string())?;
+        let next = volumes.tree.add_layer(head).map_err(|full| full.to_string())?;
         volumes.last += 1;
-        volumes.all.insert(volumes.last, Volume { head, frozen: true, cut });
-        volumes.all.insert(0, Volume { head: next, frozen: false, cut: None });
+        volumes.all.insert(volumes.last, Volume { head, frozen: true, taken_at });
+        volumes.all.insert(0, Volume { head: next, frozen: false, taken_at: None });
         volumes.counts.0 += 1;
         volumes.settle();
         // Crash a primary while writes to two layers are in flight.
@@ -223,17 +223,17 @@ impl World {
     }
 
     /// Returns whether the next operation targets the hot chunk stack, which exercises the L9 limit.
-    pub(super) fn crowds(&mut self) -> bool {
+    pub(super) fn targets_hot_stack(&mut self) -> bool {
         self.volumes.as_mut().is_some_and(|volumes| volumes.rng.percent(40))
     }
 
     /// Cancels all writes that are not yet ordered (L6).
-    fn call_back(&mut self) -> Result<(), String> {
+    fn cancel_unordered(&mut self) -> Result<(), String> {
         let mut open: Vec<_> =
             self.requests.iter().map(|((device, request), (.., chunk))| (*device, *request, *chunk)).collect();
         open.sort_unstable();
         for (device, request, chunk) in open {
-            let pg = self.groups.of(chunk);
+            let pg = self.layout.pg_of(chunk);
             if self.nodes[&device].up && self.nodes[&device].pgs.contains_key(&pg) {
                 self.step(device, pg, Event::Cancel { request })?;
             }
@@ -247,17 +247,25 @@ impl World {
             let before = pending.len();
             pending.retain(|_, pending| pending.volume != number || matches!(pending.action, Action::Flush(..)));
             for _ in pending.len()..before {
-                self.after(MS, Happening::Call(client));
+                self.after(MS, SimEvent::Call(client));
             }
         }
     }
 
     /// Records a read. A snapshot's blocks, and a clone's unwritten ones, count as read at the snapshot barrier.
-    pub(super) fn saw(&mut self, body: &Pending, block: usize, value: u64, returned: Moment) -> Result<(), String> {
+    pub(super) fn record_read(
+        &mut self,
+        body: &Pending,
+        block: usize,
+        value: u64,
+        returned: Moment,
+    ) -> Result<(), String> {
         let Some(volumes) = self.volumes.as_ref().filter(|_| body.volume > 0) else {
             return self.history.read((body.register(), block), value, body.called, returned);
         };
-        let Some(Volume { frozen, cut: Some(cut), .. }) = volumes.all.get(&body.volume).copied() else { return Ok(()) };
+        let Some(Volume { frozen, taken_at: Some(cut), .. }) = volumes.all.get(&body.volume).copied() else {
+            return Ok(());
+        };
         if value >> VOLUME == u64::from(body.volume) {
             return self.history.read((body.register(), block), value, body.called, returned);
         }
@@ -281,7 +289,7 @@ impl World {
         }
         if in_force > volumes.permission.tree {
             let epochs = self.mdm.pgs().into_iter().map(|pg| (pg, self.mdm.config(pg).epoch)).collect();
-            volumes.permission = Arc::new(Permission { tree: in_force, epochs });
+            volumes.permission = Arc::new(MergePermit { tree: in_force, epochs });
             // Force a race too narrow for random faults: a deposed primary runs on with an old map, and the others may
             // merge before they learn of their new primary.
             let behind = self.nodes.values().any(|node| node.up && node.trees < in_force);
@@ -300,19 +308,19 @@ impl World {
             }
             let (delay, incarnation) = (self.mdm_delay(device), self.nodes[&device].incarnation);
             let beat = Item::MayMerge(Arc::clone(&permission));
-            self.after(delay, Happening::ToNode(device, incarnation, beat));
+            self.after(delay, SimEvent::ToNode(device, incarnation, beat));
             let sent = self.volumes.as_mut().expect("seen above").sent.insert(device, newest);
             if sent != Some(newest) || self.nodes[&device].trees < newest {
                 let arrives = self.watch_ends.entry(device).or_default();
                 *arrives = (*arrives).max(self.now + delay);
                 let when = *arrives;
-                self.at(when, Happening::ToNode(device, incarnation, Item::Trees(newest)));
+                self.at(when, SimEvent::ToNode(device, incarnation, Item::Trees(newest)));
             }
         }
     }
 
     /// Delivers a tree revision to a device. Must precede the configurations of the same map.
-    pub(super) fn take_trees(&mut self, device: DeviceId, revision: usize) -> Result<(), String> {
+    pub(super) fn deliver_trees(&mut self, device: DeviceId, revision: usize) -> Result<(), String> {
         let Some(volumes) = &self.volumes else { return Ok(()) };
         let trees = Arc::clone(&volumes.trees[revision]);
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -346,7 +354,7 @@ impl World {
     }
 
     /// Checks that a primary orders no write for which its own store has no space (L14).
-    pub(super) fn has_room(&mut self, device: DeviceId, pg: PgId, effect: &Effect<Data>) -> Result<(), String> {
+    pub(super) fn check_reserved(&mut self, device: DeviceId, pg: PgId, effect: &Effect<Data>) -> Result<(), String> {
         let (Some(_), Effect::Apply { write, .. }) = (&self.volumes, effect) else { return Ok(()) };
         let node = self.nodes.get_mut(&device).expect("known node");
         let serves = node.pgs[&pg].is_serving();
@@ -356,7 +364,7 @@ impl World {
             return Ok(());
         }
         let copy = store.applied.chunks.get(&write.chunk);
-        let has = copy.is_some_and(|copy| copy.has_room(write.layer, write.extent));
+        let has = copy.is_some_and(|copy| copy.is_allocated(write.layer, write.extent));
         if !has && (taken as usize) < blocks_of(write.extent).len() {
             return Err(format!("L14: pg {pg} on {device}: {write:?} is ordered, and there is no room for it"));
         }

@@ -6,34 +6,34 @@ use std::sync::Arc;
 
 use pflex_proto::ids::{ChunkId, DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId};
 
-use crate::replication::planted::{Bug, Planted};
+use crate::replication::planted::{Bug, InjectedBug};
 use crate::replication::{
-    ChunkImage, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId, RoleName,
+    ChunkDelta, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId, RoleName,
 };
 
 use super::client::Client;
-use super::doubling::Groups;
+use super::doubling::PgLayout;
 use super::history::History;
-use super::load::ToServe;
+use super::load::SimRequest;
 use super::mdm::Mdm;
-use super::moves::{Plans, Told};
+use super::moves::{PgUpdate, Rebalancer};
 use super::network::{Network, Pair};
 use super::node::Node;
 use super::oracle::Oracle;
 use super::rng::Rng;
 use super::store::{BLOCKS, Data};
-use super::volumes::{Permission, Volumes};
+use super::volumes::{MergePermit, Volumes};
 use super::zeros::Zeros;
 
 pub(super) const MS: u64 = 1_000_000;
 const NODES: u32 = 3;
 
-/// An event for one node. `Happening::ToNode` addresses it to one incarnation.
+/// An event for one node. `SimEvent::ToNode` addresses it to one incarnation.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Tick,
     Pg(PgId, Event<Data>),
-    Told(PgId, Told),
+    Map(PgId, PgUpdate),
     /// A store read that is evaluated on delivery instead of when it was issued.
     Sample(PgId, Effect<Data>),
     Flush(PgId, crate::replication::EffectTicket),
@@ -45,20 +45,20 @@ pub(super) enum Item {
     RenewLeases,
     /// The trees of this revision.
     Trees(usize),
-    MayMerge(Arc<Permission>),
+    MayMerge(Arc<MergePermit>),
     /// This incarnation of another device is proven dead.
     Ended(DeviceId, Incarnation),
-    Request(ToServe),
+    Request(SimRequest),
 }
 
-pub(super) enum Happening {
+pub(super) enum SimEvent {
     ToNode(DeviceId, Incarnation, Item),
     Resume(DeviceId),
     Crash(DeviceId, u64),
     Restart(DeviceId),
     Reconnect(Pair),
     MdmRound,
-    SignOfLife(DeviceId, Incarnation),
+    Heartbeat(DeviceId, Incarnation),
     Register(DeviceId, Incarnation),
     Propose(DeviceId, Incarnation, Proposal),
     Fetch(DeviceId, Incarnation, PgId),
@@ -66,7 +66,7 @@ pub(super) enum Happening {
     Resend(usize, u64, u64),
     Reply(usize, u64, Outcome<Data>),
     Fault,
-    Double,
+    PgSplit,
     Volumes,
 }
 
@@ -75,14 +75,14 @@ pub(super) struct World {
     pub(super) now: u64,
     pub(super) rng: Rng,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
-    pub(super) happenings: HashMap<u64, Happening>,
+    pub(super) events: HashMap<u64, SimEvent>,
     /// The event counter, which is also the logical clock of the history.
     pub(super) next: u64,
     pub(super) nodes: BTreeMap<DeviceId, Node>,
     waiting: BTreeMap<DeviceId, VecDeque<(Incarnation, Item)>>,
     pub(super) network: Network,
     pub(super) mdm: Mdm,
-    pub(super) groups: Groups,
+    pub(super) layout: PgLayout,
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
     pub(super) oracle: Oracle,
@@ -94,9 +94,9 @@ pub(super) struct World {
     /// Whether media errors occur in this run. Repairs lock chunks, which makes rare races rarer still, so every second
     /// run has none.
     pub(super) decays: bool,
-    pub(super) planted: Planted,
+    pub(super) planted: InjectedBug,
     /// Set in simulations where replicas move.
-    pub(super) plans: Option<Plans>,
+    pub(super) plans: Option<Rebalancer>,
     pub(super) made: Vec<(DeviceId, PgId)>,
     /// Set in simulations where clients zero chunks.
     pub(super) zeros: Option<Zeros>,
@@ -107,7 +107,7 @@ pub(super) struct World {
     /// The chunks whose replicas were made to differ on purpose.
     pub(super) falsified: BTreeSet<ChunkId>,
     /// Whether the phase with load and faults is running.
-    pub(super) stormy: bool,
+    pub(super) faulty: bool,
     /// Disables random faults, leaving the load and explicitly injected faults.
     pub(super) spared: bool,
     pub(super) told: BTreeMap<(DeviceId, PgId), (Epoch, Vec<Member>, bool)>,
@@ -123,17 +123,17 @@ impl World {
     /// Creates a simulation with replica and primary moves and one extra node. Even seeds use a writeback pool.
     pub(super) fn with_moves(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::with_nodes(seed, bug, seed.is_multiple_of(2), NODES + 1);
-        world.plans = Some(Plans::new(seed));
+        world.plans = Some(Rebalancer::new(seed));
         world
     }
 
     /// Creates a simulation with a PG split. Even seeds add moves, and every third seed uses a writeback pool.
-    pub(super) fn with_doubling(seed: u64, bug: Option<Bug>) -> Self {
+    pub(super) fn with_pg_split(seed: u64, bug: Option<Bug>) -> Self {
         let moves = seed.is_multiple_of(2);
         let mut world = Self::with_nodes(seed, bug, seed.is_multiple_of(3), NODES + u32::from(moves));
-        world.plans = moves.then(|| Plans::new(seed));
+        world.plans = moves.then(|| Rebalancer::new(seed));
         let when = world.rng.between(1_000, 20_000) * MS;
-        world.after(when, Happening::Double);
+        world.after(when, SimEvent::PgSplit);
         world
     }
 
@@ -143,14 +143,14 @@ impl World {
 
     fn with_nodes(seed: u64, bug: Option<Bug>, writeback: bool, count: u32) -> Self {
         let mut rng = Rng::new(seed);
-        let mut mdm = Mdm::new(writeback, Planted(bug));
+        let mut mdm = Mdm::new(writeback, InjectedBug(bug));
         let devices: Vec<DeviceId> = (1..=count).map(DeviceId).collect();
         for index in 0..rng.between(2, 4) as u32 {
             let copies = if rng.percent(70) { 2 } else { 3 };
             let replicas = (0..copies).map(|copy| devices[((index + copy) % count) as usize]).collect();
             mdm.create(PgId { pool: PoolId(1), index: PgIndex(index) }, replicas, Incarnation(1));
         }
-        let groups = Groups { first: mdm.pgs().len() as u32, doubled: false };
+        let layout = PgLayout { initial: mdm.pgs().len() as u32, is_split: false };
         let mut nodes: BTreeMap<DeviceId, Node> =
             devices.iter().map(|device| (*device, Node::new(*device, &mut rng))).collect();
         for pg in mdm.pgs() {
@@ -162,7 +162,7 @@ impl World {
             now: 1_000 * MS,
             rng,
             queue: BinaryHeap::new(),
-            happenings: HashMap::new(),
+            events: HashMap::new(),
             next: 0,
             nodes,
             waiting: BTreeMap::new(),
@@ -170,20 +170,20 @@ impl World {
             mdm,
             clients: (0..3).map(Client::new).collect(),
             history: History::default(),
-            groups,
-            oracle: Oracle::new(groups),
+            layout,
+            oracle: Oracle::new(layout),
             requests: HashMap::new(),
             next_value: 0,
             decay: Rng::new(seed ^ 0x5eed_bad0_b10c),
             decays: seed.is_multiple_of(2),
-            planted: Planted(bug),
+            planted: InjectedBug(bug),
             plans: None,
             made: Vec::new(),
             zeros: None,
             volumes: None,
             to_scrub: BTreeMap::new(),
             falsified: BTreeSet::new(),
-            stormy: true,
+            faulty: true,
             spared: false,
             told: BTreeMap::new(),
             watch_ends: BTreeMap::new(),
@@ -196,23 +196,23 @@ impl World {
         }
         for client in 0..world.clients.len() {
             for _ in 0..5 {
-                world.after(MS, Happening::Call(client));
+                world.after(MS, SimEvent::Call(client));
             }
         }
-        world.after(MS, Happening::MdmRound);
-        world.after(500 * MS, Happening::Fault);
+        world.after(MS, SimEvent::MdmRound);
+        world.after(500 * MS, SimEvent::Fault);
         world
     }
 
     // ---- time
 
-    pub(super) fn at(&mut self, when: u64, happening: Happening) {
+    pub(super) fn at(&mut self, when: u64, happening: SimEvent) {
         self.next += 1;
         self.queue.push(Reverse((when, self.next)));
-        self.happenings.insert(self.next, happening);
+        self.events.insert(self.next, happening);
     }
 
-    pub(super) fn after(&mut self, delay: u64, happening: Happening) {
+    pub(super) fn after(&mut self, delay: u64, happening: SimEvent) {
         self.at(self.now + delay, happening);
     }
 
@@ -226,37 +226,37 @@ impl World {
                 return Ok(false);
             }
             self.now = when;
-            let happening = self.happenings.remove(&id).expect("queued with it");
-            self.happen(happening)?;
+            let happening = self.events.remove(&id).expect("queued with it");
+            self.dispatch(happening)?;
         }
         Ok(true)
     }
 
-    fn happen(&mut self, happening: Happening) -> Result<(), String> {
+    fn dispatch(&mut self, happening: SimEvent) -> Result<(), String> {
         match happening {
-            Happening::ToNode(device, incarnation, item) => self.arrive(device, incarnation, item)?,
-            Happening::Resume(device) => {
+            SimEvent::ToNode(device, incarnation, item) => self.arrive(device, incarnation, item)?,
+            SimEvent::Resume(device) => {
                 let waiting = self.waiting.remove(&device).unwrap_or_default();
                 for (incarnation, item) in waiting {
                     self.arrive(device, incarnation, item)?;
                 }
             }
             // Targeted crashes that come due after the fault phase are dropped.
-            Happening::Crash(device, back_after) if self.stormy => self.crash(device, back_after),
-            Happening::Crash(..) => {}
-            Happening::Restart(device) => self.restart(device),
-            Happening::Reconnect(pair) => self.reconnect(pair),
-            Happening::MdmRound => self.mdm_round(),
-            Happening::SignOfLife(device, incarnation) => self.mdm.sign_of_life(self.now, device, incarnation),
-            Happening::Register(device, incarnation) => self.mdm.register(self.now, device, incarnation),
-            Happening::Propose(device, incarnation, proposal) => self.propose(device, incarnation, &proposal),
-            Happening::Fetch(device, incarnation, pg) => self.tell(device, incarnation, pg),
-            Happening::Call(client) => self.call(client),
-            Happening::Resend(client, pending, tries) => self.resend(client, pending, tries),
-            Happening::Reply(client, pending, outcome) => self.reply(client, pending, outcome)?,
-            Happening::Fault => super::faults::strike(self),
-            Happening::Double => self.double(),
-            Happening::Volumes => self.change_volumes()?,
+            SimEvent::Crash(device, back_after) if self.faulty => self.crash(device, back_after),
+            SimEvent::Crash(..) => {}
+            SimEvent::Restart(device) => self.restart(device),
+            SimEvent::Reconnect(pair) => self.reconnect(pair),
+            SimEvent::MdmRound => self.mdm_round(),
+            SimEvent::Heartbeat(device, incarnation) => self.mdm.heartbeat(self.now, device, incarnation),
+            SimEvent::Register(device, incarnation) => self.mdm.register(self.now, device, incarnation),
+            SimEvent::Propose(device, incarnation, proposal) => self.propose(device, incarnation, &proposal),
+            SimEvent::Fetch(device, incarnation, pg) => self.send_config(device, incarnation, pg),
+            SimEvent::Call(client) => self.call(client),
+            SimEvent::Resend(client, pending, tries) => self.resend(client, pending, tries),
+            SimEvent::Reply(client, pending, outcome) => self.reply(client, pending, outcome)?,
+            SimEvent::Fault => super::faults::inject(self),
+            SimEvent::PgSplit => self.split_pgs(),
+            SimEvent::Volumes => self.change_volumes()?,
         }
         self.memory_lost()
     }
@@ -265,7 +265,7 @@ impl World {
 
     pub(super) fn node_after(&mut self, delay: u64, device: DeviceId, item: Item) {
         let incarnation = self.nodes[&device].incarnation;
-        self.after(delay, Happening::ToNode(device, incarnation, item));
+        self.after(delay, SimEvent::ToNode(device, incarnation, item));
     }
 
     fn arrive(&mut self, device: DeviceId, incarnation: Incarnation, item: Item) -> Result<(), String> {
@@ -283,10 +283,10 @@ impl World {
         match item {
             Item::Tick => {
                 self.node_after(50 * MS, device, Item::Tick);
-                self.nodes.get_mut(&device).expect("known node").rest(self.now);
+                self.nodes.get_mut(&device).expect("known node").flush_if_idle(self.now);
                 if self.plans.is_some() {
-                    self.look_for_departed(device)?;
-                    self.oracle.no_half_copies(&self.nodes[&device])?;
+                    self.advance_gc(device)?;
+                    self.oracle.check_no_partial_replicas(&self.nodes[&device])?;
                 }
                 self.merge_some(device);
                 for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
@@ -294,7 +294,7 @@ impl World {
                     // Derived from the time, so that retry jitter does not consume random numbers.
                     let jitter = (self.now / MS % 65_521) as u16;
                     self.step(device, pg, Event::Tick { jitter })?;
-                    if self.nodes[&device].pgs[&pg].demand().wants {
+                    if self.nodes[&device].pgs[&pg].resync_demand().wants_permit {
                         self.step(device, pg, Event::SyncPermit)?;
                     }
                 }
@@ -307,7 +307,7 @@ impl World {
                 }
             }
             Item::Pg(pg, event) => self.step(device, pg, event)?,
-            Item::Told(pg, told) => self.configure(device, pg, told)?,
+            Item::Map(pg, told) => self.configure(device, pg, told)?,
             Item::Sample(pg, effect) => {
                 let event = self.sample(device, pg, effect);
                 self.step(device, pg, event)?;
@@ -323,7 +323,7 @@ impl World {
             Item::Message(message) if self.is_early(device, message.pg) => {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let core =
-                    Pg::with_planted(message.pg, node.member(), Recovered::default(), &node.leases, self.planted);
+                    Pg::with_injected_bug(message.pg, node.member(), Recovered::default(), &node.leases, self.planted);
                 node.pgs.insert(message.pg, core);
                 self.step(device, message.pg, Event::Message(message))?;
             }
@@ -343,19 +343,19 @@ impl World {
             Item::RenewLeases => {
                 let again = self.rng.between(900, 1100) * MS;
                 self.node_after(again, device, Item::RenewLeases);
-                self.ask_for_leases(device);
+                self.request_leases(device);
             }
             Item::Ended(other, life) => {
-                self.nodes.get_mut(&device).expect("known node").leases.ended(other, life);
+                self.nodes.get_mut(&device).expect("known node").leases.mark_dead(other, life);
                 self.everywhere(device, &Event::Tick { jitter: 0 })?;
             }
-            Item::Trees(revision) => self.take_trees(device, revision)?,
+            Item::Trees(revision) => self.deliver_trees(device, revision)?,
             Item::MayMerge(permission) => self.nodes.get_mut(&device).expect("known node").may_merge = permission,
-            Item::LeaseAsk(request) => self.give_lease(device, &request),
+            Item::LeaseAsk(request) => self.grant_lease(device, &request),
             Item::LeaseGive(grant) => {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let clock = node.clock(self.now);
-                node.leases.granted(clock, grant);
+                node.leases.on_grant(clock, grant);
             }
             Item::Request(request) => self.serve(device, request)?,
         }
@@ -364,7 +364,7 @@ impl World {
 
     fn is_early(&self, device: DeviceId, pg: PgId) -> bool {
         let node = &self.nodes[&device];
-        self.groups.is_half(pg) && !node.doubled && !node.pgs.contains_key(&pg)
+        self.layout.is_child(pg) && !node.is_split && !node.pgs.contains_key(&pg)
     }
 
     pub(super) fn everywhere(&mut self, device: DeviceId, event: &Event<Data>) -> Result<(), String> {
@@ -375,7 +375,7 @@ impl World {
     }
 
     pub(super) fn step(&mut self, device: DeviceId, pg: PgId, event: Event<Data>) -> Result<(), String> {
-        if let Event::DifferenceRead { image: Some(ChunkImage { more, runs, .. }), chunk, .. } = &event
+        if let Event::DeltaRead { image: Some(ChunkDelta { more, runs, .. }), chunk, .. } = &event
             && (*more || runs.len() > BLOCKS)
             && matches!(self.nodes[&device].pgs[&pg].status().role, RoleName::Opening { .. })
             && !self.mdm.writeback
@@ -393,20 +393,20 @@ impl World {
             if self.trace {
                 println!("{:>12} pg {pg} device {device} -> {effect:?}", self.now / 1000);
             }
-            failed = failed.or(self.carry_out(device, pg, effect)?);
+            failed = failed.or(self.execute(device, pg, effect)?);
         }
         if let Some(failed) = failed {
             return self.step(device, pg, failed);
         }
         // Otherwise the next tick grants the permit.
-        if self.nodes[&device].pgs[&pg].demand().wants && self.decay.percent(50) {
+        if self.nodes[&device].pgs[&pg].resync_demand().wants_permit && self.decay.percent(50) {
             self.node_after(MS, device, Item::Pg(pg, Event::SyncPermit));
         }
-        self.oracle.watermark(&self.nodes, device, pg)
+        self.oracle.check_watermark(&self.nodes, device, pg)
     }
 
     /// Executes an effect. Returns `StoreFailed` if the store failed; it must be the next event delivered.
-    pub(super) fn carry_out(
+    pub(super) fn execute(
         &mut self,
         device: DeviceId,
         pg: PgId,
@@ -425,23 +425,23 @@ impl World {
             | Effect::Repair { ticket, .. }
             | Effect::ReplaceOperations { ticket, .. }
             | Effect::ClearFailure { ticket } => {
-                self.has_room(device, pg, &effect)?;
+                self.check_reserved(device, pg, &effect)?;
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let fails = node.full && matches!(effect, Effect::Apply { .. });
                 node.full &= !fails;
                 let volatility = node.pgs[&pg].config().map(|config| config.volatility).unwrap_or_default();
                 let store = node.stores.get_mut(&pg).expect("a replica has a store");
-                let (place, tree) = (super::store::place(&effect), self.volumes.as_ref().map(Volumes::tree));
+                let (place, tree) = (super::store::affected_chunk(&effect), self.volumes.as_ref().map(Volumes::tree));
                 let failed = store.change(ticket, effect, volatility, fails, self.planted);
                 if let Some(chunk) = place {
-                    self.oracle.versions(pg, &store.applied, chunk, tree.as_deref())?;
+                    self.oracle.check_versions(pg, &store.applied, chunk, tree.as_deref())?;
                 }
                 let ends = node.flush_ends.entry(pg).or_default();
                 *ends = (*ends).max(self.now + delay);
                 let delay = *ends - self.now;
                 let held = !failed && !store.has_failed();
                 if held && self.mdm.writeback && self.rng.percent(90) {
-                    self.node_after(MS / 50, device, Item::Pg(pg, Event::Held { through: ticket }));
+                    self.node_after(MS / 50, device, Item::Pg(pg, Event::Applied { through: ticket }));
                 }
                 if failed {
                     return Ok(Some(Event::StoreFailed { ticket, no_space: fails }));
@@ -454,7 +454,7 @@ impl World {
             | Effect::FindUnreadable { .. }
             | Effect::ReadBlocks { .. }
             | Effect::Verify { .. }
-            | Effect::ReadDifference { .. } => {
+            | Effect::ReadDelta { .. } => {
                 // The result may reflect any moment between request and completion.
                 let item = if self.rng.percent(50) {
                     Item::Pg(pg, self.sample(device, pg, effect))
@@ -468,12 +468,12 @@ impl World {
                 let merged = read.map(|_| (extent, data));
                 self.node_after(delay, device, Item::Pg(pg, Event::Merged { request, merged }));
             }
-            Effect::Scrubbed { chunk, outcome } => super::decay::scrubbed(self, pg, chunk, outcome)?,
-            Effect::Unreadable { chunk, .. } => self.oracle.unreadable(&self.nodes, device, pg, chunk)?,
+            Effect::Scrubbed { chunk, outcome } => super::decay::check_scrub(self, pg, chunk, outcome)?,
+            Effect::Unreadable { chunk, .. } => self.oracle.check_unreadable(&self.nodes, device, pg, chunk)?,
             Effect::NoteWatermark { watermark } => {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let volatility = node.pgs[&pg].config().map(|config| config.volatility).unwrap_or_default();
-                node.stores.get_mut(&pg).expect("a replica has a store").applied.note(watermark, volatility);
+                node.stores.get_mut(&pg).expect("a replica has a store").applied.raise_watermark(watermark, volatility);
             }
             Effect::Reserve { chunk, .. } => {
                 let granted = self.rng.percent(97);
@@ -488,18 +488,18 @@ impl World {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 node.stores.get_mut(&pg).expect("a replica has a store").reserved.remove(&chunk);
             }
-            Effect::ReserveBlocks { ask, blocks, .. } => {
+            Effect::ReserveBlocks { reservation, blocks, .. } => {
                 let granted = self.rng.percent(97);
                 let store = self.nodes.get_mut(&device).and_then(|node| node.stores.get_mut(&pg));
-                store.expect("a replica has a store").promised += if granted { blocks } else { 0 };
-                self.node_after(delay, device, Item::Pg(pg, Event::BlocksReserved { ask, granted }));
+                store.expect("a replica has a store").reserved_slots += if granted { blocks } else { 0 };
+                self.node_after(delay, device, Item::Pg(pg, Event::BlocksReserved { reservation, granted }));
             }
             Effect::ReleaseBlocks { blocks } => {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let store = node.stores.get_mut(&pg).expect("a replica has a store");
-                store.taken = blocks.unwrap_or(store.promised);
-                store.promised =
-                    store.promised.checked_sub(store.taken).ok_or("L14: more is released than promised")?;
+                store.taken = blocks.unwrap_or(store.reserved_slots);
+                store.reserved_slots =
+                    store.reserved_slots.checked_sub(store.taken).ok_or("L14: more is released than promised")?;
             }
             Effect::ReleaseReservations => {
                 let node = self.nodes.get_mut(&device).expect("known node");
@@ -511,15 +511,15 @@ impl World {
                 let delay = self.mdm_delay(device) + if self.rng.percent(10) { 1500 * MS } else { 0 };
                 let incarnation = self.nodes[&device].incarnation;
                 // The proposal is already in flight, so the targeted fault must not delay it.
-                super::faults::aim_at_proposal(self, device, &proposal);
-                self.after(delay, Happening::Propose(device, incarnation, proposal));
+                super::faults::partition_on_proposal(self, device, &proposal);
+                self.after(delay, SimEvent::Propose(device, incarnation, proposal));
             }
             Effect::FetchConfig { pg, .. } => {
                 let delay = self.mdm_delay(device);
                 let incarnation = self.nodes[&device].incarnation;
-                self.after(delay, Happening::Fetch(device, incarnation, pg));
+                self.after(delay, SimEvent::Fetch(device, incarnation, pg));
             }
-            Effect::RenewLeases => self.ask_for_leases(device),
+            Effect::RenewLeases => self.request_leases(device),
         }
         Ok(None)
     }
@@ -527,11 +527,11 @@ impl World {
     // ---- faults
 
     pub(super) fn next_fault_after(&mut self, delay: u64) {
-        self.after(delay, Happening::Fault);
+        self.after(delay, SimEvent::Fault);
     }
 
     pub(super) fn crash_after(&mut self, delay: u64, device: DeviceId, back_after: u64) {
-        self.after(delay, Happening::Crash(device, back_after));
+        self.after(delay, SimEvent::Crash(device, back_after));
     }
 
     pub(super) fn crash(&mut self, device: DeviceId, back_after: u64) {
@@ -540,13 +540,13 @@ impl World {
         }
         for pair in self.pairs() {
             if pair.0 == device || pair.1 == device {
-                self.cut(pair);
+                self.disconnect(pair);
             }
         }
         self.nodes.get_mut(&device).expect("known node").crash(&mut self.rng);
         self.waiting.remove(&device);
         self.prove_dead(device, 400);
-        self.after(back_after, Happening::Restart(device));
+        self.after(back_after, SimEvent::Restart(device));
     }
 
     /// Tells each other node, within `within` milliseconds or never, that this incarnation is dead (S8).
@@ -561,24 +561,24 @@ impl World {
     }
 
     fn restart(&mut self, device: DeviceId) {
-        let (now, planted) = (self.now, self.planted);
+        let (now, injected) = (self.now, self.planted);
         let node = self.nodes.get_mut(&device).expect("known node");
         if node.up {
             return;
         }
-        node.open(now, planted);
+        node.open(now, injected);
         let incarnation = node.incarnation;
         self.give_trees(device);
         self.told.retain(|(told, _), _| *told != device);
         // Registration may take longer than the old configuration to arrive: it must not be acted on (S2).
-        let slow = if self.stormy && self.rng.percent(40) { self.rng.below(2500 * MS) } else { 0 };
+        let slow = if self.faulty && self.rng.percent(40) { self.rng.below(2500 * MS) } else { 0 };
         let delay = self.mdm_delay(device) + slow;
-        self.after(delay, Happening::Register(device, incarnation));
+        self.after(delay, SimEvent::Register(device, incarnation));
         self.node_after(MS, device, Item::Tick);
         self.node_after(MS, device, Item::RenewLeases);
         for pair in self.pairs() {
             if incarnation == Incarnation(1) && pair.0 == device {
-                self.after(MS, Happening::Reconnect(pair));
+                self.after(MS, SimEvent::Reconnect(pair));
             }
         }
     }

@@ -16,14 +16,14 @@ use super::world::World;
 pub(super) struct Zeros {
     rng: Rng,
     /// How many chunks were reported as zeros, and how many of those had been written before.
-    pub(super) told: (u64, u64),
+    pub(super) reported: (u64, u64),
 }
 
 impl World {
     /// Creates a simulation where clients zero chunks. Even seeds use a writeback pool.
     pub(super) fn with_zeros(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::new(seed, bug, seed.is_multiple_of(2));
-        world.zeros = Some(Zeros { rng: Rng::new(seed ^ 0x2e05), told: (0, 0) });
+        world.zeros = Some(Zeros { rng: Rng::new(seed ^ 0x2e05), reported: (0, 0) });
         world
     }
 
@@ -33,7 +33,7 @@ impl World {
     }
 
     /// Sometimes asks a device, which may be the primary, whether a chunk is zeros, and records the result.
-    pub(super) fn ask_for_zeros(&mut self, device: DeviceId, pg: PgId, chunk: ChunkId) -> Result<(), String> {
+    pub(super) fn query_zeros(&mut self, device: DeviceId, pg: PgId, chunk: ChunkId) -> Result<(), String> {
         let Some(zeros) = &mut self.zeros else { return Ok(()) };
         if !zeros.rng.percent(50) {
             return Ok(());
@@ -47,8 +47,8 @@ impl World {
         {
             return Ok(());
         }
-        zeros.told.0 += 1;
-        zeros.told.1 += u64::from(found.is_some());
+        zeros.reported.0 += 1;
+        zeros.reported.1 += u64::from(found.is_some());
         self.next += 1;
         let at = self.next;
         for (block, value) in blocks.into_iter().enumerate() {

@@ -55,13 +55,13 @@ impl MemoryMeta {
     /// Simulates a crash: returns a copy in which the first `survive` queued batches are committed, and discards the
     /// queue.
     pub fn crash(&self, survive: usize) -> Arc<Self> {
-        let left = self.after_power_cut(survive);
+        let left = self.after_power_loss(survive);
         self.state().queue.clear();
         left
     }
 
     /// Returns the state after a power loss that the first `survive` queued batches survive. `self` is unchanged.
-    pub fn after_power_cut(&self, survive: usize) -> Arc<Self> {
+    pub fn after_power_loss(&self, survive: usize) -> Arc<Self> {
         let state = self.state();
         let mut left = State { rows: state.rows.clone(), ..State::default() };
         for (device, batch, _) in state.queue.iter().take(survive) {

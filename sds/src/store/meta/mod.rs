@@ -71,7 +71,7 @@ pub trait MetaStore: Send + Sync + 'static {
 }
 
 /// Commits and waits; for open and format.
-pub(super) fn commit_now(meta: &dyn MetaStore, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
+pub(super) fn commit_blocking(meta: &dyn MetaStore, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
     let (sender, receiver) = std::sync::mpsc::channel();
     meta.commit(device, batch, Box::new(move |result| drop(sender.send(result))));
     receiver.recv().unwrap_or_else(|_| Err(MetaError { message: "the database is closed".into() }))

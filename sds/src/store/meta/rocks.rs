@@ -2,7 +2,7 @@
 //! can name extra column families at open.
 //!
 //! One thread writes all batches with the WAL synced, so that the data thread never waits for a disk. Batches commit in
-//! submission order. If synced data is missing at the next open ([`Mark`]), the database is refused and left untouched.
+//! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left untouched.
 
 use std::{
     path::Path,
@@ -10,7 +10,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use pflex_common::wal::{self, Mark};
+use pflex_common::wal::{self, SyncMark};
 use pflex_proto::ids::DeviceUuid;
 use rocksdb::{DB, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOptions};
 
@@ -52,13 +52,13 @@ impl LocalDb {
         options.set_recycle_log_file_num(0);
         let names = Table::ALL.map(Table::name).into_iter().chain(extra.iter().copied());
         let names: Vec<_> = names.collect();
-        wal::mend(path, |copy| {
-            let copy = DB::open_cf_for_read_only(&options, copy, &names, false).map_err(failed)?;
+        wal::repair(path, |copy| {
+            let copy = DB::open_cf_for_read_only(&options, copy, &names, false).map_err(to_meta_error)?;
             Ok::<_, MetaError>(copy.latest_sequence_number())
         })?;
         let families = names.iter().map(|name| (*name, options.clone()));
-        let db = Arc::new(DB::open_cf_with_opts(&options, path, families).map_err(failed)?);
-        let mark = Mark::open(path, db.latest_sequence_number())?;
+        let db = Arc::new(DB::open_cf_with_opts(&options, path, families).map_err(to_meta_error)?);
+        let mark = SyncMark::open(path, db.latest_sequence_number())?;
         let (queue, jobs) = mpsc::sync_channel::<Job>(QUEUE_BATCHES);
         let writer = Arc::clone(&db);
         let body = move || {
@@ -96,7 +96,7 @@ impl MetaStore for LocalDb {
         let prefix = device.as_bytes();
         let mut rows = Vec::new();
         for row in self.db.iterator_cf(family, IteratorMode::From(prefix, rocksdb::Direction::Forward)) {
-            let (key, value) = row.map_err(failed)?;
+            let (key, value) = row.map_err(to_meta_error)?;
             let Some(rest) = key.strip_prefix(prefix) else { break };
             rows.push((rest.to_vec(), value.into_vec()));
         }
@@ -112,7 +112,7 @@ impl MetaStore for LocalDb {
     }
 }
 
-fn write(db: &DB, mark: &Mark, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
+fn write(db: &DB, mark: &SyncMark, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
     let mut writes = WriteBatch::default();
     for (table, key, value) in batch.rows {
         let family = family(db, table)?;
@@ -127,7 +127,7 @@ fn write(db: &DB, mark: &Mark, device: DeviceUuid, batch: Batch) -> Result<(), M
     // Each row takes one sequence number. With concurrent writers the synced sequence is higher, so this is a safe
     // lower bound.
     let sequence = db.latest_sequence_number() + writes.len() as u64;
-    db.write_opt(writes, &options).map_err(failed)?;
+    db.write_opt(writes, &options).map_err(to_meta_error)?;
     mark.advance(sequence)
         .map_err(|error| MetaError { message: format!("cannot record the WAL sync position: {error}") })
 }
@@ -137,7 +137,7 @@ fn family(db: &DB, table: Table) -> Result<&rocksdb::ColumnFamily, MetaError> {
     db.cf_handle(table.name()).ok_or_else(missing)
 }
 
-fn failed(error: rocksdb::Error) -> MetaError {
+fn to_meta_error(error: rocksdb::Error) -> MetaError {
     let said = error.into_string();
     let is_locked = said.contains("lock file") || said.contains("lock hold");
     MetaError { message: if is_locked { format!("another process is using it ({said})") } else { said } }

@@ -42,8 +42,8 @@ impl Writer {
 
     /// Takes a snapshot and deletes the previous one. Returns the new head.
     fn rotate(&mut self, tree: &mut Tree, head: LayerId) -> LayerId {
-        let next = tree.grow(head).unwrap();
-        tree.settle(&[head, next].into());
+        let next = tree.add_layer(head).unwrap();
+        tree.retire_unused(&[head, next].into());
         self.store.merge_some(|_| Some(tree), |_, _| false, None, usize::MAX).unwrap();
         self.flush();
         next
@@ -70,8 +70,8 @@ impl Writer {
     }
 
     fn stored_bytes(&self) -> u64 {
-        let places = self.store.places(std::ops::Bound::Unbounded);
-        places.map(|place| place.blocks()).sum::<u64>() * u64::from(BLOCK_SIZE)
+        let stacks = self.store.stacks(std::ops::Bound::Unbounded);
+        stacks.map(|stack| stack.blocks()).sum::<u64>() * u64::from(BLOCK_SIZE)
     }
 }
 
@@ -81,7 +81,7 @@ fn any_number_of_snapshots_with_one_changed_block_for_each_mib_can_be_written() 
     let (mut tree, mut head) = (Tree::new(), LayerId(0));
     (0..4).for_each(|index| assert!(writer.write(index, head, 0, WHOLE)));
     for snapshot in 0..126 {
-        head = tree.grow(head).unwrap();
+        head = tree.add_layer(head).unwrap();
         (0..4).for_each(|index| assert!(writer.write(index, head, snapshot, 1), "snapshot {snapshot}"));
     }
     assert_eq!(writer.store.stats().layers, 4 * 126);
@@ -96,7 +96,7 @@ fn free_space_after_rotating_snapshots_is_what_new_chunks_can_take() {
         let mut writer = Writer::new(UNITS, spare);
         let mut random = ChaCha8Rng::seed_from_u64(1);
         let mut tree = Tree::new();
-        let mut head = tree.grow(LayerId(0)).unwrap();
+        let mut head = tree.add_layer(LayerId(0)).unwrap();
         // Every other block of these chunk stacks is overwritten later, which leaves holes too short for a large run.
         (0..20).for_each(|index| assert!(writer.write(index, head, 0, WHOLE)));
         for index in 0..20 {

@@ -11,11 +11,11 @@ use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
-use crate::device::{Lie, OpKind};
+use crate::device::{DurabilityBug, OpKind};
 
 const UNITS: u32 = 7;
 const CHUNKS: u64 = 9;
-const LIVES: usize = 4;
+const INCARNATIONS: usize = 4;
 const STEPS: usize = 350;
 
 /// A chunk as it should be after some change.
@@ -65,20 +65,20 @@ pub(super) struct World {
     low_water: OperationId,
     tag: u32,
     reads: Vec<(Read, Vec<u32>, Option<Version>)>,
-    lie: Option<Lie>,
+    lie: Option<DurabilityBug>,
     refused: u64,
     pub(super) checkpoints: u64,
     /// The PG count, which grows in occasional splits.
-    groups: u32,
+    pg_count: u32,
     /// Power is to fail in the middle of a PG split.
-    cut_short: bool,
-    sorted: u64,
+    crash_in_split: bool,
+    splits: u64,
 }
 
-const MOST_GROUPS: u32 = 16;
+const MAX_PGS: u32 = 16;
 
 impl World {
-    pub(super) fn new(seed: u64, lie: Option<Lie>) -> Self {
+    pub(super) fn new(seed: u64, lie: Option<DurabilityBug>) -> Self {
         let (device, meta) = formatted(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let histories = (0..CHUNKS).map(|n| (chunk(n), History(vec![(Ticket(0), Image::absent())]))).collect();
@@ -96,23 +96,23 @@ impl World {
             lie,
             refused: 0,
             checkpoints: 0,
-            groups: 2,
-            cut_short: false,
-            sorted: 0,
+            pg_count: 2,
+            crash_in_split: false,
+            splits: 0,
         };
-        world.let_loose();
+        world.set_manual();
         world
     }
 
     fn pg_of(&self, chunk: ChunkId) -> PgId {
-        pg(geometry_of(chunk, self.groups))
+        pg(geometry_of(chunk, self.pg_count))
     }
 
-    fn let_loose(&self) {
+    fn set_manual(&self) {
         self.device.set_manual(true);
         self.meta.set_manual(true);
         if let Some(lie) = self.lie {
-            self.device.set_lie(lie);
+            self.device.set_durability_bug(lie);
         }
     }
 
@@ -126,13 +126,13 @@ impl World {
                 return;
             }
             if step == STEPS {
-                self.store.checkpoint.want();
+                self.store.checkpoint.request();
             }
             self.act();
-            if self.random.random_ratio(1, 200) && self.groups < MOST_GROUPS {
-                self.double();
+            if self.random.random_ratio(1, 200) && self.pg_count < MAX_PGS {
+                self.split_pgs();
             }
-            if self.cut_short {
+            if self.crash_in_split {
                 return;
             }
             if step < STEPS && self.random.random_ratio(1, 60) {
@@ -148,18 +148,18 @@ impl World {
             35..45 => self.read(),
             45..85 => drop(self.device.step(&mut self.random)),
             85..90 => drop(self.meta.step()),
-            90..92 => self.store.checkpoint.want(),
-            92 => self.store.note_journal(),
+            90..92 => self.store.checkpoint.request(),
+            92 => self.store.record_journal_progress(),
             _ => self.poll(),
         }
     }
 
     /// Splits the PGs by a factor of 2 or 4, sometimes losing power midway.
-    fn double(&mut self) {
-        let into = Sorting { pool: PoolId(1), pg_count: self.groups << self.random.random_range(1..=2) };
+    fn split_pgs(&mut self) {
+        let into = PoolPgCount { pool: PoolId(1), pg_count: self.pg_count << self.random.random_range(1..=2) };
         let cut = self.random.random_ratio(1, 3).then(|| self.random.random_range(0..60));
         let Self { store, random, device, meta, .. } = self;
-        let mut sorting = Box::pin(store.sort(into, self.groups, &[]));
+        let mut sorting = Box::pin(store.split_pgs(into, self.pg_count, &[]));
         let context = &mut Context::from_waker(Waker::noop());
         for step in 0..20_000 {
             if let Poll::Ready(durable) = sorting.as_mut().poll(context) {
@@ -171,15 +171,15 @@ impl World {
                 let all = self.durable.values().max().copied().unwrap_or_default();
                 self.durable = (0..into.pg_count).map(|index| (pg(index), all)).collect();
                 let pgs: Vec<_> = self.store.chunks.iter().map(|(id, chunk)| (*id, chunk.pg)).collect();
-                self.groups = into.pg_count;
-                self.sorted += 1;
+                self.pg_count = into.pg_count;
+                self.splits += 1;
                 return assert!(
                     pgs.into_iter().all(|(id, group)| group == self.pg_of(id)),
                     "each chunk is in its group"
                 );
             }
             if cut == Some(step) {
-                self.cut_short = true;
+                self.crash_in_split = true;
                 return;
             }
             // Step the metadata store less often, so that a batch may stay in flight for long.
@@ -313,7 +313,7 @@ impl World {
     pub(super) fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<(ChunkId, usize)>) {
         let before = self.store.superblock().incarnation;
         let (mut store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("it opens");
-        assert!(!report.emptied);
+        assert!(!report.reinitialized);
         assert_eq!(report.superblock.incarnation, before.next(), "each life has its own incarnation");
         let mut entries: Vec<_> = report.pgs.iter().flat_map(|pg| pg.operations.entries.clone()).collect();
         let mut kept = Vec::new();
@@ -354,7 +354,7 @@ impl World {
             kept.push((*id, least + at));
         }
         assert!(entries.is_empty(), "ids of no known chunk: {entries:?}");
-        for (group, through) in self.durable.iter().filter(|_| self.sorted == 0) {
+        for (group, through) in self.durable.iter().filter(|_| self.splits == 0) {
             assert!(*through == Ticket(0) || report.pgs.iter().any(|pg| pg.pg == *group), "{group} is known");
         }
         (store, kept)
@@ -368,14 +368,14 @@ impl World {
         let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
         let (store, kept) = self.recover(&device, &meta);
         (self.device, self.meta, self.store) = (device, meta, store);
-        self.groups = self.store.sorting().map_or(self.groups, |sorting| sorting.pg_count);
-        self.cut_short = false;
+        self.pg_count = self.store.pg_count().map_or(self.pg_count, |sorting| sorting.pg_count);
+        self.crash_in_split = false;
         for (id, at) in kept {
             let history = self.histories.get_mut(&id).unwrap();
             history.0 = vec![(Ticket(0), history.0[at].1.clone())];
         }
         self.durable.clear();
-        self.let_loose();
+        self.set_manual();
     }
 }
 
@@ -383,16 +383,16 @@ fn geometry_of(chunk: ChunkId, groups: u32) -> u32 {
     pflex_proto::geometry::pg_of(chunk.vtree, chunk.index, groups).0
 }
 
-fn simulate(seed: u64, lie: Option<Lie>) -> [u64; 3] {
+fn simulate(seed: u64, lie: Option<DurabilityBug>) -> [u64; 3] {
     let mut world = World::new(seed, lie);
-    for _ in 0..LIVES {
+    for _ in 0..INCARNATIONS {
         world.live();
         world.crash();
     }
     world.drain();
     world.device.set_manual(false);
     world.meta.set_manual(false);
-    let World { store, device, meta, histories, refused, checkpoints, sorted, .. } = world;
+    let World { store, device, meta, histories, refused, checkpoints, splits, .. } = world;
     close(store).unwrap();
     let (mut store, report) = Store::open(device, meta, CONFIG).unwrap();
     assert_eq!(report.replayed_groups, 0, "a closed store has nothing to replay");
@@ -400,7 +400,7 @@ fn simulate(seed: u64, lie: Option<Lie>) -> [u64; 3] {
         let data = read_now(&mut store, id, BlockRange::WHOLE).unwrap();
         assert_eq!(tags(&data.data), history.now().tags, "after a close everything is there");
     }
-    [refused, checkpoints, sorted]
+    [refused, checkpoints, splits]
 }
 
 pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
@@ -430,7 +430,11 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
 }
 
 /// Asserts that some seed detects each kind of false disk acknowledgement and each planted bug.
-pub(super) fn all_are_noticed<T>(seeds: u64, bugs: &[Bug], run: impl Fn(u64, Option<Lie>) -> T + panic::RefUnwindSafe) {
+pub(super) fn assert_all_detected<T>(
+    seeds: u64,
+    bugs: &[Bug],
+    run: impl Fn(u64, Option<DurabilityBug>) -> T + panic::RefUnwindSafe,
+) {
     let is_noticed = |lie| {
         let hook = panic::take_hook();
         panic::set_hook(Box::new(|_| {}));
@@ -438,7 +442,7 @@ pub(super) fn all_are_noticed<T>(seeds: u64, bugs: &[Bug], run: impl Fn(u64, Opt
         panic::set_hook(hook);
         noticed
     };
-    for lie in [Lie::WriteDurable, Lie::Sync] {
+    for lie in [DurabilityBug::WriteDurable, DurabilityBug::Sync] {
         assert!(is_noticed(Some(lie)), "{lie:?}");
     }
     for bug in bugs.iter().copied() {
@@ -453,12 +457,12 @@ const ALL_BUGS: [Bug; 6] = [
     Bug::PersistVisibleOperations,
     Bug::OverwriteReferenced,
     Bug::SkipQuarantine,
-    Bug::SortBesideCheckpoint,
-    Bug::SortCountAlone,
-    Bug::NoteWhatIsUnderWay,
+    Bug::SplitDuringCheckpoint,
+    Bug::SplitCountAlone,
+    Bug::RecordInFlightProgress,
 ];
 
 #[test]
 fn the_checker_notices_lying_disks_and_planted_bugs() {
-    all_are_noticed(60, &ALL_BUGS, simulate);
+    assert_all_detected(60, &ALL_BUGS, simulate);
 }

@@ -12,15 +12,15 @@ fn sums(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (u32, u32) {
             rows = crc32c::crc32c_append(crc32c::crc32c_append(rows, &key), &row);
         }
     }
-    let bytes = device::read_now(device.as_ref(), 0, geometry(6).total_bytes() as usize).unwrap();
+    let bytes = device::read_blocking(device.as_ref(), 0, geometry(6).total_bytes() as usize).unwrap();
     (crc32c::crc32c(&bytes), rows)
 }
 
 #[test]
-fn devices_without_layers_are_written_as_ever() {
+fn devices_without_layers_keep_the_original_format() {
     let (device, meta) = formatted(6);
     let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
-    store.registered(DeviceId(12)).unwrap();
+    store.mark_registered(DeviceId(12)).unwrap();
     let changes = [(0, 0, 1), (0, 40, 20), (1, 0, 256), (2, 7, 3), (1, 30, 2), (0, 41, 5), (2, 0, 256), (3, 0, 16)];
     for (sequence, (index, first, count)) in (1..).zip(changes) {
         let tag = if sequence == 6 || sequence == 7 { 0 } else { sequence as u32 };

@@ -14,14 +14,14 @@ use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    crash::{all_are_noticed, seeds},
-    power_cut::Life,
+    crash::{assert_all_detected, seeds},
+    power_cut::CrashModel,
     *,
 };
-use crate::device::{Lie, OpKind};
+use crate::device::{DurabilityBug, OpKind};
 
 const UNITS: u32 = 10;
-const PLACES: u64 = 4;
+const STACKS: u64 = 4;
 const TREE: VtreeId = VtreeId(9);
 
 fn of_layer(chunk: ChunkId, layer: LayerId) -> ChunkId {
@@ -66,20 +66,20 @@ pub(super) struct World {
     store: Store,
     tree: Tree,
     volumes: Vec<Volume>,
-    places: BTreeMap<ChunkId, Vec<(Ticket, Image)>>,
+    stacks: BTreeMap<ChunkId, Vec<(Ticket, Image)>>,
     durable: Ticket,
     sequence: u64,
     tag: u32,
     reads: Vec<(Read, Vec<u32>)>,
-    lie: Option<Lie>,
+    lie: Option<DurabilityBug>,
     refused: u64,
     merged: u64,
     /// Cursor of the compaction sweep.
     compacted: Option<ChunkId>,
 }
 
-fn read_through(store: &mut Store, view: &View, place: ChunkId) -> Vec<u32> {
-    let mut read = store.read_through(view, place, BlockRange::WHOLE);
+fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
+    let mut read = store.read_through(view, stack, BlockRange::WHOLE);
     match std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => tags(&result.unwrap_or_else(|error| panic!("{error}")).data),
         Poll::Pending => panic!("the device completes at once"),
@@ -87,18 +87,18 @@ fn read_through(store: &mut Store, view: &View, place: ChunkId) -> Vec<u32> {
 }
 
 /// Asserts that every block of the data area is accounted for exactly once, as used or free.
-fn nothing_is_lost(store: &Store) {
+fn assert_no_leak(store: &Store) {
     let stats = store.stats();
     let homes = store.chunks.values().filter(|chunk| chunk.stable.unit.is_some()).count();
     let layers = store.chunks.values().filter_map(|chunk| chunk.stable.layers.as_ref()).flat_map(|layers| &layers.all);
-    let held: usize = layers.map(|layer| layer.held().len()).sum();
+    let held: usize = layers.map(|layer| layer.mappings().len()).sum();
     let units = homes + stats.units_available as usize + stats.units_reserved as usize;
     let blocks = units * usize::from(WHOLE) + held + stats.blocks_packed as usize;
     assert_eq!(blocks, stats.units_total as usize * usize::from(WHOLE), "{stats:?}, {homes} homes, {held} blocks");
 }
 
 impl World {
-    pub(super) fn new(seed: u64, lie: Option<Lie>) -> Self {
+    pub(super) fn new(seed: u64, lie: Option<DurabilityBug>) -> Self {
         let (device, meta) = formatted(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let image = Image { state: ChunkState::Absent, layers: BTreeMap::new(), is_new: true };
@@ -109,7 +109,7 @@ impl World {
             store,
             tree: Tree::new(),
             volumes: vec![Volume { head: LayerId(0), frozen: false }],
-            places: (0..PLACES).map(|index| (chunk(index), vec![(Ticket(0), image.clone())])).collect(),
+            stacks: (0..STACKS).map(|index| (chunk(index), vec![(Ticket(0), image.clone())])).collect(),
             durable: Ticket(0),
             sequence: 0,
             tag: 0,
@@ -119,17 +119,17 @@ impl World {
             merged: 0,
             compacted: None,
         };
-        world.let_loose();
+        world.set_manual();
         world
     }
 
-    fn let_loose(&mut self) {
+    fn set_manual(&mut self) {
         // The first change above layer 0 would do this, and would block on a device in manual mode.
         self.store.allow_layers().unwrap();
         self.device.set_manual(true);
         self.meta.set_manual(true);
         if let Some(lie) = self.lie {
-            self.device.set_lie(lie);
+            self.device.set_durability_bug(lie);
         }
     }
 
@@ -139,7 +139,7 @@ impl World {
             32..42 => self.read(),
             42..80 => drop(self.device.step(&mut self.random)),
             80..85 => drop(self.meta.step()),
-            85..87 => self.store.checkpoint.want(),
+            85..87 => self.store.checkpoint.request(),
             87..90 => self.change_tree(),
             90..93 => self.merge(2),
             93 => self.compacted = self.store.compact_some(self.compacted, 2),
@@ -147,10 +147,10 @@ impl World {
         }
     }
 
-    fn merge(&mut self, most: usize) {
+    fn merge(&mut self, limit: usize) {
         let before = self.store.stats().pending_changes;
-        let after = self.random.random_bool(0.5).then(|| chunk(self.random.random_range(0..PLACES)));
-        self.store.merge_some(|tree| (tree == TREE).then_some(&self.tree), |_, _| false, after, most).unwrap();
+        let after = self.random.random_bool(0.5).then(|| chunk(self.random.random_range(0..STACKS)));
+        self.store.merge_some(|tree| (tree == TREE).then_some(&self.tree), |_, _| false, after, limit).unwrap();
         self.merged += self.store.stats().pending_changes - before;
     }
 
@@ -159,15 +159,15 @@ impl World {
         let Volume { head, frozen } = self.volumes[which];
         match self.random.random_range(0..8) {
             0..3 if !frozen && self.volumes.len() < 6 => {
-                self.volumes[which].head = self.tree.grow(head).unwrap();
+                self.volumes[which].head = self.tree.add_layer(head).unwrap();
                 self.volumes.push(Volume { head, frozen: true });
             }
             3..5 if frozen && self.volumes.len() < 6 => {
-                self.volumes.push(Volume { head: self.tree.grow(head).unwrap(), frozen: false });
+                self.volumes.push(Volume { head: self.tree.add_layer(head).unwrap(), frozen: false });
             }
             5 if !frozen => {
-                let blocks = u64::from(WHOLE) * self.random.random_range(0..PLACES) + self.random.random_range(0..300);
-                let head = self.tree.grow(head).unwrap();
+                let blocks = u64::from(WHOLE) * self.random.random_range(0..STACKS) + self.random.random_range(0..300);
+                let head = self.tree.add_layer(head).unwrap();
                 self.tree.shrink(head, ByteOffset(blocks * u64::from(BLOCK_SIZE))).unwrap();
                 self.volumes[which].head = head;
             }
@@ -181,7 +181,7 @@ impl World {
     }
 
     fn settle_tree(&mut self) {
-        self.tree.settle(&self.volumes.iter().map(|volume| volume.head).collect::<BTreeSet<_>>());
+        self.tree.retire_unused(&self.volumes.iter().map(|volume| volume.head).collect::<BTreeSet<_>>());
     }
 
     fn any_run(&mut self) -> (Run, u32) {
@@ -193,10 +193,10 @@ impl World {
     }
 
     fn write(&mut self) {
-        let place = chunk(self.random.random_range(0..PLACES));
+        let stack = chunk(self.random.random_range(0..STACKS));
         let writable: Vec<_> = self.volumes.iter().filter(|volume| !volume.frozen).copied().collect();
         let mut layer = writable.choose(&mut self.random).unwrap().head;
-        let mut image = self.places[&place].last().unwrap().1.clone();
+        let mut image = self.stacks[&stack].last().unwrap().1.clone();
         if image.state == ChunkState::Unsynced && image.is_new {
             // A resync also writes closed layers, in any order.
             layer = self.volumes.choose(&mut self.random).unwrap().head;
@@ -204,35 +204,35 @@ impl World {
         let (run, tag) = self.any_run();
         self.sequence += 1;
         let version = version(self.sequence);
-        let change = LayerRun { layer, run: run.clone(), hides: true };
-        let fixed = Fix { pg: pg(0), chunk: place, version: Some(version), runs: vec![], operations: vec![] };
+        let change = LayerRun { layer, run: run.clone(), is_zero_marker: true };
+        let fixed = Fix { pg: pg(0), chunk: stack, version: Some(version), runs: vec![], operations: vec![] };
         let result = match (image.state, self.random.random_range(0..20)) {
-            (ChunkState::Unsynced, 0..12) => self.store.write_layers(pg(0), place, vec![change]),
+            (ChunkState::Unsynced, 0..12) => self.store.write_layers(pg(0), stack, vec![change]),
             (ChunkState::Unsynced, _) => {
                 image.state = ChunkState::At(version);
-                let result = self.store.set_version(pg(0), place, Some(version));
-                return self.note(place, image, result);
+                let result = self.store.set_version(pg(0), stack, Some(version));
+                return self.note(stack, image, result);
             }
             (_, 0) => {
                 image.state = ChunkState::Unsynced;
-                let result = self.store.mark_unsynced(pg(0), place);
-                return self.note(place, image, result);
+                let result = self.store.mark_unsynced(pg(0), stack);
+                return self.note(stack, image, result);
             }
             (_, 1) => {
                 image.state = ChunkState::At(version);
-                self.store.fix_place(fixed, vec![change])
+                self.store.fix_stack(fixed, vec![change])
             }
             (ChunkState::At(_), 2) if self.random.random_ratio(1, 4) => {
                 image = Image { state: ChunkState::Absent, layers: BTreeMap::new(), is_new: true };
                 let result = self.store.fix_chunk(Fix { version: None, ..fixed });
-                return self.note(place, image, result);
+                return self.note(stack, image, result);
             }
             _ => {
                 image.state = ChunkState::At(version);
-                let chunk = of_layer(place, layer);
+                let chunk = of_layer(stack, layer);
                 let blocks = usize::from(run.blocks.count());
                 let asks = layer != LayerId(0) && tag != 0 && self.random.random_ratio(1, 4);
-                let has_room = asks && (self.store.has_room(chunk, run.blocks) || self.reserve(blocks));
+                let has_room = asks && (self.store.is_allocated(chunk, run.blocks) || self.reserve(blocks));
                 let view = self.tree.view(layer);
                 let write = write(pg(0), chunk, self.sequence, run.clone());
                 let result =
@@ -242,7 +242,7 @@ impl World {
             }
         };
         image.put(layer, &run, tag);
-        self.note(place, image, result);
+        self.note(stack, image, result);
     }
 
     /// Reserves slots while another PG competes for space, which must not take the reserved slots.
@@ -258,10 +258,10 @@ impl World {
         promised
     }
 
-    fn note(&mut self, place: ChunkId, mut image: Image, result: Result<Ticket, ApplyError>) {
+    fn note(&mut self, stack: ChunkId, mut image: Image, result: Result<Ticket, ApplyError>) {
         image.is_new &= !matches!(image.state, ChunkState::At(_));
         match result {
-            Ok(ticket) => self.places.get_mut(&place).unwrap().push((ticket, image)),
+            Ok(ticket) => self.stacks.get_mut(&stack).unwrap().push((ticket, image)),
             Err(ApplyError::NoSpace { .. }) => {
                 self.refused += 1;
                 self.store.release_reservations(pg(1));
@@ -271,16 +271,16 @@ impl World {
     }
 
     fn read(&mut self) {
-        let place = chunk(self.random.random_range(0..PLACES));
+        let stack = chunk(self.random.random_range(0..STACKS));
         let view = self.tree.view(self.volumes.choose(&mut self.random).unwrap().head);
         let (run, _) = self.any_run();
-        let seen = self.places[&place].last().unwrap().1.seen(&view, place.index);
+        let seen = self.stacks[&stack].last().unwrap().1.seen(&view, stack.index);
         let expected: Vec<_> = run.blocks.blocks().map(|block| seen[usize::from(block)]).collect();
-        let written = self.store.written_through(&view, place, run.blocks);
+        let written = self.store.written_through(&view, stack, run.blocks);
         for (block, tag) in run.blocks.blocks().zip(&expected) {
             assert_eq!(written[usize::from(block) / 64] >> (block % 64) & 1 == 1, *tag != 0, "block {block}");
         }
-        self.reads.push((self.store.read_through(&view, place, run.blocks), expected));
+        self.reads.push((self.store.read_through(&view, stack, run.blocks), expected));
     }
 
     fn poll(&mut self) {
@@ -312,19 +312,19 @@ impl World {
     /// returns the index of each prefix.
     fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<usize>) {
         let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).expect("it opens");
-        nothing_is_lost(&store);
+        assert_no_leak(&store);
         let views: Vec<_> = self.volumes.iter().map(|volume| self.tree.view(volume.head)).collect();
         let mut kept = Vec::new();
-        for (place, images) in &self.places {
-            let found: Vec<_> = views.iter().map(|view| read_through(&mut store, view, *place)).collect();
-            let state = state_of(&store, *place);
+        for (stack, images) in &self.stacks {
+            let found: Vec<_> = views.iter().map(|view| read_through(&mut store, view, *stack)).collect();
+            let state = state_of(&store, *stack);
             let least = images.iter().rposition(|(ticket, _)| *ticket <= self.durable).unwrap();
             let is_found = |image: &Image| {
                 image.state == state
-                    && views.iter().zip(&found).all(|(view, found)| image.seen(view, place.index) == *found)
+                    && views.iter().zip(&found).all(|(view, found)| image.seen(view, stack.index) == *found)
             };
             let at = images[least..].iter().rposition(|(_, image)| is_found(image));
-            kept.push(least + at.unwrap_or_else(|| panic!("place {place}: no prefix of its changes matches")));
+            kept.push(least + at.unwrap_or_else(|| panic!("place {stack}: no prefix of its changes matches")));
         }
         (store, kept)
     }
@@ -335,11 +335,11 @@ impl World {
         let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
         let (store, kept) = self.recover(&device, &meta);
         (self.device, self.meta, self.store) = (device, meta, store);
-        for (images, at) in self.places.values_mut().zip(kept) {
+        for (images, at) in self.stacks.values_mut().zip(kept) {
             *images = vec![(Ticket(0), images[at].1.clone())];
         }
         (self.durable, self.compacted) = (Ticket(0), None);
-        self.let_loose();
+        self.set_manual();
     }
 
     /// Deletes all snapshots and clones, then the last volume, and checks that all space is free again.
@@ -350,33 +350,33 @@ impl World {
             self.volumes = left;
             self.settle_tree();
             self.drain();
-            for place in self.places.keys() {
+            for stack in self.stacks.keys() {
                 // Unsynced chunk stacks are not merged, so finish their resync.
-                if state_of(&self.store, *place) == ChunkState::Unsynced {
-                    self.store.set_version(pg(0), *place, Some(version(self.sequence + 1))).unwrap();
+                if state_of(&self.store, *stack) == ChunkState::Unsynced {
+                    self.store.set_version(pg(0), *stack, Some(version(self.sequence + 1))).unwrap();
                 }
             }
             self.drain();
             let sums = |world: &Self| -> Vec<_> {
-                world.places.keys().map(|place| world.store.sums(*place, &world.tree)).collect()
+                world.stacks.keys().map(|stack| world.store.sums(*stack, &world.tree)).collect()
             };
             let before = sums(&self);
             self.store.merge_some(|_| Some(&self.tree), |_, _| false, None, 100).unwrap();
             assert_eq!(sums(&self), before, "a copy that has merged is equal to one that has not");
             self.drain();
             assert_eq!(sums(&self), before);
-            self.store.checkpoint.want();
-            self.store.settle();
+            self.store.checkpoint.request();
+            self.store.advance();
             self.drain();
-            nothing_is_lost(&self.store);
+            assert_no_leak(&self.store);
             let layers = self.store.stats().layers;
-            assert!(layers <= PLACES * self.volumes.len() as u64, "one for each place at most: {layers}");
+            assert!(layers <= STACKS * self.volumes.len() as u64, "one for each place at most: {layers}");
             for volume in &self.volumes {
                 let view = self.tree.view(volume.head);
                 self.device.set_manual(false);
-                for (place, images) in &self.places {
-                    let expected = images.last().unwrap().1.seen(&view, place.index);
-                    assert_eq!(read_through(&mut self.store, &view, *place), expected);
+                for (stack, images) in &self.stacks {
+                    let expected = images.last().unwrap().1.seen(&view, stack.index);
+                    assert_eq!(read_through(&mut self.store, &view, *stack), expected);
                 }
                 self.device.set_manual(true);
             }
@@ -386,7 +386,7 @@ impl World {
     }
 }
 
-impl Life for World {
+impl CrashModel for World {
     fn act(&mut self) {
         Self::act(self);
     }
@@ -400,11 +400,11 @@ impl Life for World {
     }
 }
 
-fn state_of(store: &Store, place: ChunkId) -> ChunkState {
-    store.chunk(place).map_or(ChunkState::Absent, |entry| entry.version.map_or(ChunkState::Unsynced, ChunkState::At))
+fn state_of(store: &Store, stack: ChunkId) -> ChunkState {
+    store.chunk(stack).map_or(ChunkState::Absent, |entry| entry.version.map_or(ChunkState::Unsynced, ChunkState::At))
 }
 
-fn simulate(seed: u64, lie: Option<Lie>) -> [u64; 2] {
+fn simulate(seed: u64, lie: Option<DurabilityBug>) -> [u64; 2] {
     let mut world = World::new(seed, lie);
     for _ in 0..4 {
         let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
@@ -435,7 +435,7 @@ fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() 
 
 #[test]
 fn the_checker_of_layers_notices_lying_disks_and_planted_bugs() {
-    all_are_noticed(60, &[Bug::SkipSpots, Bug::MergeOverNewer], simulate);
+    assert_all_detected(60, &[Bug::SkipSlots, Bug::MergeOverNewer], simulate);
 }
 
 #[test]
@@ -452,7 +452,7 @@ fn deleting_a_snapshot_makes_room_for_new_chunks() {
         result
     };
     (0..FULL).for_each(|index| _ = put(&mut store, chunk(index), 0, 256).unwrap());
-    let head = tree.grow(LayerId(0)).unwrap();
+    let head = tree.add_layer(LayerId(0)).unwrap();
     // Every other block, so that each MiB is half overwritten.
     for (index, block) in (0..FULL).flat_map(|index| (0..128).map(move |block| (index, 2 * block))) {
         put(&mut store, of_layer(chunk(index), head), block, 1).unwrap();
@@ -461,7 +461,7 @@ fn deleting_a_snapshot_makes_room_for_new_chunks() {
     assert_eq!(taken, 64 - 40 - 20, "4 KiB for each changed block");
     let before: Vec<_> = (0..FULL).map(|index| read_through(&mut store, &tree.view(head), chunk(index))).collect();
 
-    tree.settle(&[head].into());
+    tree.retire_unused(&[head].into());
     assert_eq!(store.merge_some(|_| Some(&tree), |_, _| false, None, 1000).unwrap(), None);
     settle(&mut store);
     poll_durable(&mut store).unwrap();
@@ -471,15 +471,15 @@ fn deleting_a_snapshot_makes_room_for_new_chunks() {
         loop {
             after = store.compact_some(after, 7);
             settle(&mut store);
-            store.checkpoint.want();
-            store.settle();
+            store.checkpoint.request();
+            store.advance();
             poll_durable(&mut store).unwrap();
             if after.is_none() {
                 break;
             }
         }
     }
-    nothing_is_lost(&store);
+    assert_no_leak(&store);
     let now = store.stats().units_available;
     assert!(now >= 64 / 8, "{now} units are free for new chunks, {taken} were before");
     for (index, before) in (0..).zip(before) {
@@ -497,19 +497,19 @@ fn a_chunk_that_is_trimmed_and_written_again_at_once_loses_no_unit() {
     store.apply(write(pg(0), chunk(0), 3, run(0, 256, 3))).unwrap();
     settle(&mut store);
     poll_durable(&mut store).unwrap();
-    nothing_is_lost(&store);
+    assert_no_leak(&store);
     assert_eq!(store.stats().units_available, 3);
 }
 
 #[test]
-fn trimming_again_and_again_leaves_no_notes_where_nothing_is() {
+fn repeated_trims_leave_no_zero_markers_over_holes() {
     let (device, meta) = formatted(4);
     let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
     let mut tree = Tree::new();
     store.apply(write(pg(0), chunk(0), 1, run(0, 9, 1))).unwrap();
     let mut head = LayerId(0);
     for sequence in 2..50 {
-        head = tree.grow(head).unwrap();
+        head = tree.add_layer(head).unwrap();
         let write = write(pg(0), of_layer(chunk(0), head), sequence, run(0, 200, 0));
         store.apply_through(write, &tree.view(head)).unwrap();
         settle(&mut store);
@@ -524,11 +524,11 @@ fn is_free_under_a_reader() -> bool {
     let (device, meta) = formatted(4);
     let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
     let mut tree = Tree::new();
-    let head = of_layer(chunk(0), tree.grow(LayerId(0)).unwrap());
+    let head = of_layer(chunk(0), tree.add_layer(LayerId(0)).unwrap());
     store.apply(write(pg(0), head, 1, run(0, 20, 1))).unwrap();
     settle(&mut store);
-    store.checkpoint.want();
-    store.settle();
+    store.checkpoint.request();
+    store.advance();
     poll_durable(&mut store).unwrap();
     let free = store.stats().blocks_packed;
     device.set_manual(true);
@@ -549,7 +549,7 @@ fn is_free_under_a_reader() -> bool {
 }
 
 #[test]
-fn a_spot_is_not_used_again_while_somebody_reads_it() {
+fn a_slot_is_not_reused_while_it_is_being_read() {
     assert!(!is_free_under_a_reader());
     PLANTED.set(Some(Bug::SkipQuarantine));
     let noticed = is_free_under_a_reader();
@@ -558,15 +558,17 @@ fn a_spot_is_not_used_again_while_somebody_reads_it() {
 }
 
 /// Returns what a volume reads from a block that it trimmed, on a replica that was resynced top layer first.
-fn filled_from_above() -> u32 {
+fn read_after_top_down_resync() -> u32 {
     let (device, meta) = formatted(4);
     let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
     let mut tree = Tree::new();
-    let lower = tree.grow(LayerId(0)).unwrap();
-    let head = tree.grow(lower).unwrap();
+    let lower = tree.add_layer(LayerId(0)).unwrap();
+    let head = tree.add_layer(lower).unwrap();
     store.mark_unsynced(pg(0), chunk(0)).unwrap();
     for (layer, tag) in [(head, 0), (lower, 7)] {
-        store.write_layers(pg(0), chunk(0), vec![LayerRun { layer, run: run(3, 1, tag), hides: true }]).unwrap();
+        store
+            .write_layers(pg(0), chunk(0), vec![LayerRun { layer, run: run(3, 1, tag), is_zero_marker: true }])
+            .unwrap();
         settle(&mut store);
     }
     store.set_version(pg(0), chunk(0), Some(version(1))).unwrap();
@@ -576,9 +578,9 @@ fn filled_from_above() -> u32 {
 
 #[test]
 fn zeros_that_arrive_before_what_they_hide_still_hide_it() {
-    assert_eq!(filled_from_above(), 0);
-    PLANTED.set(Some(Bug::TidyUnsynced));
-    let seen = filled_from_above();
+    assert_eq!(read_after_top_down_resync(), 0);
+    PLANTED.set(Some(Bug::PruneUnsynced));
+    let seen = read_after_top_down_resync();
     PLANTED.set(None);
     assert_eq!(seen, 7, "the planted bug shows old data");
 }

@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 use rocksdb::{WriteBatch, WriteOptions};
 
 use super::{crash::seeds, *};
-use crate::store::meta::commit_now;
+use crate::store::meta::commit_blocking;
 
 const DEVICE: DeviceUuid = DeviceUuid::from_bytes([5; 16]);
 const NAME: &str = "sds_local.db";
@@ -31,7 +31,7 @@ fn value(number: u64, random: &mut impl Rng) -> Vec<u8> {
 
 /// Commits some batches and simulates a power loss during another. With `lost`, committed batches may be lost too, as
 /// on a disk that ignores flushes.
-fn after_power_cut(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
+fn after_power_loss(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let path = dir.path().join(NAME);
@@ -44,7 +44,7 @@ fn after_power_cut(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
             synced = logs(&path);
         }
         let row = (Table::Chunks, number.to_be_bytes().to_vec(), Some(value(number, &mut random)));
-        commit_now(db.as_ref(), DEVICE, Batch { rows: vec![row] }).unwrap();
+        commit_blocking(db.as_ref(), DEVICE, Batch { rows: vec![row] }).unwrap();
     }
     if !lost {
         synced = logs(&path);
@@ -61,7 +61,7 @@ fn after_power_cut(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
         let name = file.file_name().into_string().unwrap();
         let mut bytes = fs::read(file.path()).unwrap();
         if name.ends_with(".log") {
-            damage::power_cut(&mut bytes, synced.get(&name).copied().unwrap_or(0), &mut random);
+            damage::simulate_power_loss(&mut bytes, synced.get(&name).copied().unwrap_or(0), &mut random);
         }
         fs::write(after.path().join(NAME).join(name), bytes).unwrap();
     }
@@ -77,9 +77,9 @@ fn rows(db: &LocalDb) -> u64 {
 }
 
 #[test]
-fn a_power_cut_takes_no_committed_batch_and_refuses_nothing() {
+fn after_a_power_loss_the_database_opens_with_every_committed_batch() {
     for seed in seeds(60) {
-        let (after, committed) = after_power_cut(seed, false);
+        let (after, committed) = after_power_loss(seed, false);
         let db =
             LocalDb::open(&after.path().join(NAME), &[]).unwrap_or_else(|error| panic!("PFLEX_SEED={seed}: {error}"));
         let found = rows(&db);
@@ -88,10 +88,10 @@ fn a_power_cut_takes_no_committed_batch_and_refuses_nothing() {
 }
 
 #[test]
-fn a_committed_batch_that_is_gone_is_noticed_by_the_mark() {
+fn a_lost_committed_batch_is_detected_by_the_sync_mark() {
     let mut without_mark = 0;
     for seed in seeds(40) {
-        let (after, committed) = after_power_cut(seed, true);
+        let (after, committed) = after_power_loss(seed, true);
         let path = after.path().join(NAME);
         let before = logs(&path);
         match LocalDb::open(&path, &[]) {
@@ -110,13 +110,13 @@ fn a_committed_batch_that_is_gone_is_noticed_by_the_mark() {
 
 /// Without the WAL check, RocksDB would loop forever on this record.
 #[test]
-fn a_flipped_record_type_ends_the_start_and_not_the_server() {
+fn a_corrupt_record_type_fails_the_open_without_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(NAME);
     let db = LocalDb::open(&path, &[]).unwrap();
     for number in 0..3_u64 {
         let row = (Table::Chunks, number.to_be_bytes().to_vec(), Some(vec![7; 100]));
-        commit_now(db.as_ref(), DEVICE, Batch { rows: vec![row] }).unwrap();
+        commit_blocking(db.as_ref(), DEVICE, Batch { rows: vec![row] }).unwrap();
     }
     let copy = tempfile::tempdir().unwrap();
     for file in fs::read_dir(&path).unwrap().map(Result::unwrap) {

@@ -35,12 +35,12 @@ pub(super) enum Bug {
     PersistVisibleOperations,
     OverwriteReferenced,
     SkipQuarantine,
-    SortBesideCheckpoint,
-    SortCountAlone,
-    NoteWhatIsUnderWay,
-    SkipSpots,
+    SplitDuringCheckpoint,
+    SplitCountAlone,
+    RecordInFlightProgress,
+    SkipSlots,
     MergeOverNewer,
-    TidyUnsynced,
+    PruneUnsynced,
 }
 
 thread_local! {
@@ -53,12 +53,12 @@ pub(super) fn is_planted(bug: Bug) -> bool {
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const CONFIG: StoreConfig = StoreConfig::new(CLUSTER, SdsId(7));
-const EMPTYING: StoreConfig = StoreConfig { if_incomplete: IfIncomplete::Empty, ..CONFIG };
+const EMPTYING: StoreConfig = StoreConfig { if_incomplete: IfIncomplete::Reinitialize, ..CONFIG };
 const FORMAT: FormatConfig =
     FormatConfig { cluster: CLUSTER, sds: SdsId(7), uuid: DeviceUuid::from_bytes([2; 16]), journal_bytes: Some(0) };
 
 fn geometry(units: u32) -> Geometry {
-    let smallest = Geometry::divide(1 << 30, 0).unwrap();
+    let smallest = Geometry::for_size(1 << 30, 0).unwrap();
     Geometry { units, ..smallest }
 }
 

@@ -7,13 +7,13 @@ use crate::device::{self, AlignedBuffer, Op, SECTORS};
 type Disk = (Arc<MemoryDevice>, Arc<MemoryMeta>);
 
 fn copy((device, meta): &Disk) -> Disk {
-    (device.after_power_cut(|_| [true; SECTORS]), meta.after_power_cut(0))
+    (device.after_power_loss(|_| [true; SECTORS]), meta.after_power_loss(0))
 }
 
 fn refusal(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> String {
-    let before = device::read_now(device.as_ref(), 0, 4096).unwrap();
+    let before = device::read_blocking(device.as_ref(), 0, 4096).unwrap();
     let error = Store::open(device.clone(), meta.clone(), CONFIG).map(drop).unwrap_err().to_string();
-    assert_eq!(device::read_now(device.as_ref(), 0, 4096).unwrap(), before, "it is left as it is");
+    assert_eq!(device::read_blocking(device.as_ref(), 0, 4096).unwrap(), before, "it is left as it is");
     error
 }
 
@@ -21,17 +21,17 @@ fn refusal(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> String {
 fn earlier_and_now(carried: bool) -> [Disk; 2] {
     let disk = formatted(4);
     let (mut store, _) = Store::open(disk.0.clone(), disk.1.clone(), CONFIG).unwrap();
-    store.registered(DeviceId(12)).unwrap();
+    store.mark_registered(DeviceId(12)).unwrap();
     store.apply(write(pg(0), chunk(0), 1, run(0, 1, 5))).unwrap();
     settle(&mut store);
-    store.note_journal();
+    store.record_journal_progress();
     let earlier = copy(&disk);
     store.apply(write(pg(0), chunk(0), 2, run(0, 1, 6))).unwrap();
     settle(&mut store);
     if carried {
         close(store).unwrap();
     } else {
-        store.note_journal();
+        store.record_journal_progress();
         store.apply(write(pg(0), chunk(0), 3, run(0, 1, 7))).unwrap();
         settle(&mut store);
     }
@@ -58,7 +58,7 @@ fn a_local_database_that_is_older_than_its_device_is_refused() {
 }
 
 #[test]
-fn it_is_the_note_that_notices() {
+fn the_progress_record_detects_the_rollback() {
     let [earlier, now] = earlier_and_now(false);
     let forgotten = Batch { rows: vec![(Table::Notes, Vec::new(), None)] };
     now.1.commit(FORMAT.uuid, forgotten, Box::new(|result| result.unwrap()));
@@ -72,9 +72,9 @@ fn it_is_the_note_that_notices() {
 fn parts_that_are_more_than_one_step_apart_do_not_belong_together() {
     let (device, meta) = formatted(4);
     let open = || Store::open(device.clone(), meta.clone(), CONFIG);
-    open().unwrap().0.registered(DeviceId(12)).unwrap();
+    open().unwrap().0.mark_registered(DeviceId(12)).unwrap();
     let second = geometry(4).front_bytes();
-    let of = |at| device::read_now(device.as_ref(), at, 4096).unwrap();
+    let of = |at| device::read_blocking(device.as_ref(), at, 4096).unwrap();
     for (at, older) in [(0, "journal"), (second, "data")] {
         drop(open().unwrap());
         let put = |block: &[u8]| {

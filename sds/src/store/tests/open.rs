@@ -10,7 +10,7 @@ fn open(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> Result<(Store, Op
 }
 
 fn superblock_bytes(device: &MemoryDevice) -> Vec<u8> {
-    device::read_now(device, 0, 4096).unwrap().to_vec()
+    device::read_blocking(device, 0, 4096).unwrap().to_vec()
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_device_of_another_server_is_refused_and_untouched_unless_it_is_known_here()
     assert!(matches!(error, OpenError::OtherServer { found, expected: ours } if (found, ours) == expected), "{error}");
     assert_eq!(superblock_bytes(&device), before);
     // The server was recreated under another id, but its database has a row for the device.
-    assert!(!Store::open(device, meta, other).unwrap().1.emptied);
+    assert!(!Store::open(device, meta, other).unwrap().1.reinitialized);
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_blank_or_small_device_is_refused() {
     let small = MemoryDevice::new(30 << 20);
     let error = Store::format(small.as_ref(), geometry(100), meta.as_ref(), &FORMAT).unwrap_err();
     assert!(matches!(error, OpenError::TooSmall { .. }), "{error}");
-    assert!(matches!(Geometry::divide(1 << 20, 0), Err(OpenError::TooSmall { .. })));
+    assert!(matches!(Geometry::for_size(1 << 20, 0), Err(OpenError::TooSmall { .. })));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_newer_format_is_refused() {
 fn in_use() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let (device, meta) = formatted(4);
     let (mut store, _) = open(&device, &meta).unwrap();
-    store.registered(DeviceId(12)).unwrap();
+    store.mark_registered(DeviceId(12)).unwrap();
     store.apply(write(pg(0), chunk(0), 1, run(0, 1, 5))).unwrap();
     settle(&mut store);
     (device, meta)
@@ -110,19 +110,19 @@ fn a_registered_device_without_its_local_database_is_refused_untouched_and_serve
     assert_eq!(superblock_bytes(&device), before);
     assert!(elsewhere.rows(FORMAT.uuid, Table::Devices).unwrap().is_empty(), "nothing is noted in the wrong one");
     let (mut store, report) = open(&device, &meta).unwrap();
-    assert!(!report.emptied);
+    assert!(!report.reinitialized);
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
 }
 
 #[test]
-fn an_incomplete_device_that_may_be_emptied_begins_anew() {
+fn an_incomplete_device_is_reinitialized_if_allowed() {
     let (device, meta) = in_use();
     let (mut store, report) = Store::open(device.clone(), MemoryMeta::new(), EMPTYING).unwrap();
-    assert!(report.emptied && report.pgs.is_empty());
+    assert!(report.reinitialized && report.pgs.is_empty());
     assert_eq!(report.superblock.device, DeviceId(12), "it is still the same device");
     assert_eq!(report.superblock.incarnation, Incarnation(2));
     assert_eq!(store.chunk(chunk(0)), None);
-    store.registered(DeviceId(12)).unwrap();
+    store.mark_registered(DeviceId(12)).unwrap();
     store.apply(write(pg(0), chunk(0), 1, run(0, 1, 6))).unwrap();
     settle(&mut store);
     drop(store);
@@ -130,12 +130,12 @@ fn an_incomplete_device_that_may_be_emptied_begins_anew() {
     let why = incomplete(open(&device, &meta));
     assert!(why.contains("has generation 1 of device 12, but the device has 2"), "{why}");
     let (store, report) = Store::open(device, meta, EMPTYING).unwrap();
-    assert!(report.emptied);
+    assert!(report.reinitialized);
     assert_eq!((store.chunk(chunk(0)), report.superblock.generation), (None, 3));
 }
 
 #[test]
-fn files_of_an_earlier_life_are_refused_however_often_they_are_tried() {
+fn files_of_an_earlier_incarnation_are_refused_on_every_attempt() {
     let (device, meta) = in_use();
     let known = StoreConfig { registered: Incarnation(2), ..CONFIG };
     for _attempt in 0..3 {
@@ -144,7 +144,7 @@ fn files_of_an_earlier_life_are_refused_however_often_they_are_tried() {
     }
     let emptying = StoreConfig { registered: Incarnation(2), ..EMPTYING };
     let (_, report) = Store::open(device.clone(), meta.clone(), emptying).unwrap();
-    assert!(report.emptied && report.superblock.incarnation == Incarnation(3), "above all that was registered");
+    assert!(report.reinitialized && report.superblock.incarnation == Incarnation(3), "above all that was registered");
     // The last registered incarnation is accepted, and so is a later one that never registered.
     for registered in [3, 4, 4] {
         Store::open(device.clone(), meta.clone(), StoreConfig { registered: Incarnation(registered), ..CONFIG })
@@ -159,18 +159,18 @@ fn a_loss_is_reported_until_the_mdm_knows_it() {
     drop(Store::open(device.clone(), meta.clone(), EMPTYING).unwrap());
     for _crash_before_registering in 0..2 {
         let (_, report) = open(&device, &meta).unwrap();
-        assert!(report.emptied, "the database is this device's again, what it held is not");
+        assert!(report.reinitialized, "the database is this device's again, what it held is not");
     }
     let (mut store, _) = open(&device, &meta).unwrap();
-    store.registered(DeviceId(12)).unwrap();
+    store.mark_registered(DeviceId(12)).unwrap();
     drop(store);
-    assert!(!open(&device, &meta).unwrap().1.emptied);
+    assert!(!open(&device, &meta).unwrap().1.reinitialized);
 }
 
 #[test]
 fn a_device_that_has_never_registered_has_nothing_to_lose() {
     let (device, _) = formatted(4);
-    assert!(open(&device, &MemoryMeta::new()).unwrap().1.emptied);
+    assert!(open(&device, &MemoryMeta::new()).unwrap().1.reinitialized);
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_corrupt_journal_group_in_the_middle_is_refused() {
 #[test]
 fn a_restart_brings_back_versions_ids_and_watermarks() {
     let directory = TempDir::new().unwrap();
-    let files = FileConfig::beside(&directory.path().join("device"));
+    let files = FileConfig::default_layout(&directory.path().join("device"));
     let meta = || LocalDb::open(&directory.path().join("sds_local.db"), &["verified_tokens"]).unwrap();
     Store::format_files(&files, 64 << 20, false, meta().as_ref(), &FORMAT).unwrap();
     for clean in [false, true, false] {
@@ -228,14 +228,14 @@ fn a_restart_brings_back_versions_ids_and_watermarks() {
     let error = Store::open_files(&files, meta(), CONFIG).map(drop).unwrap_err();
     assert!(error.to_string().ends_with("device.journal"), "{error}");
     assert!(meta().rows(FORMAT.uuid, Table::Chunks).unwrap().len() == 1);
-    assert_eq!(MemoryDevice::new(1).split(), None);
+    assert_eq!(MemoryDevice::new(1).data_file_offset(), None);
 }
 
 #[test]
-fn files_that_are_behind_what_the_mdm_has_heard_are_refused_untouched() {
+fn files_behind_the_mdm_record_are_refused_untouched() {
     let (device, meta) = in_use();
     let (mut store, _) = open(&device, &meta).unwrap();
-    let older = (device.after_power_cut(|_| std::array::from_fn(|_| true)), meta.after_power_cut(usize::MAX));
+    let older = (device.after_power_loss(|_| std::array::from_fn(|_| true)), meta.after_power_loss(usize::MAX));
     store.apply(write(pg(0), chunk(0), 2, run(0, 1, 6))).unwrap();
     settle(&mut store);
     let journal_groups = store.stats().durable_groups;
@@ -249,8 +249,11 @@ fn files_that_are_behind_what_the_mdm_has_heard_are_refused_untouched() {
     assert!(why.contains("files are outdated") && why.contains("the MDM recorded group"), "{why}");
     assert!(superblock_bytes(&device) == before, "untouched");
 
-    let as_it_is = StoreConfig { registered: Incarnation(40), if_incomplete: IfIncomplete::GoOn, ..heard };
+    let as_it_is = StoreConfig { registered: Incarnation(40), if_incomplete: IfIncomplete::AcceptStale, ..heard };
     let (mut store, report) = Store::open(device, meta, as_it_is).unwrap();
-    assert!(!report.emptied && report.superblock.incarnation == Incarnation(41), "above all that have registered");
+    assert!(
+        !report.reinitialized && report.superblock.incarnation == Incarnation(41),
+        "above all that have registered"
+    );
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
 }

@@ -59,12 +59,12 @@ fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() 
 }
 
 #[test]
-fn large_writes_of_a_backup_leave_the_page_cache_and_those_of_a_primary_stay() {
+fn large_writes_are_evicted_from_the_page_cache_only_on_a_secondary() {
     let (device, mut store) = watched();
     for (tag, lane) in [(1, Lane::Client), (2, Lane::Replication)] {
         store.apply(OrderedWrite { lane, ..write(pg(tag), chunk(tag.into()), 1, run(0, WHOLE, tag)) }).unwrap();
     }
     settle(&mut store);
     let [(offset, length)] = device.evicted.lock().unwrap()[..] else { panic!("not one eviction") };
-    assert_eq!(tags(&crate::device::read_now(&*device, offset, length as usize).unwrap()), [2; WHOLE as usize]);
+    assert_eq!(tags(&crate::device::read_blocking(&*device, offset, length as usize).unwrap()), [2; WHOLE as usize]);
 }

@@ -1,7 +1,7 @@
 //! Deterministic tests of the store's ordinary operations.
 
 use super::*;
-use crate::device::{Fault, FaultyDevice, Injected, OpKind};
+use crate::device::{Fault, FaultEffect, FaultyDevice, OpKind};
 
 fn opened(units: u32) -> (Arc<MemoryDevice>, Store) {
     let (device, meta) = formatted(units);
@@ -36,7 +36,7 @@ fn a_full_device_refuses_new_chunks_before_anything_changes_and_takes_overwrites
 }
 
 #[test]
-fn what_is_kept_is_for_those_who_may_take_it() {
+fn spare_units_are_only_for_writes_that_may_use_them() {
     let (_, mut store) = opened(4);
     assert!(store.reserve(pg(0), chunk(0), 2) && store.reserve(pg(0), chunk(1), 2));
     assert!(!store.reserve(pg(0), chunk(2), 2), "two are left");
@@ -47,7 +47,7 @@ fn what_is_kept_is_for_those_who_may_take_it() {
 }
 
 #[test]
-fn what_holds_data_is_told_by_block_with_every_change_asked_for() {
+fn the_written_bitmap_includes_pending_changes() {
     let (_, mut store) = opened(3);
     let told = |store: &Store, asked: BlockRange| -> Vec<u16> {
         let written = store.written(chunk(0), asked);
@@ -129,7 +129,7 @@ fn any_failed_write_or_flush_takes_the_device_out_of_service() {
         let (device, meta) = formatted(2);
         let faulty = FaultyDevice::new(device);
         let (mut store, _) = Store::open(faulty.clone(), meta, CONFIG).unwrap();
-        faulty.inject(Fault { kind, after, within: None, injected: Injected::Error });
+        faulty.inject(Fault { kind, after, within: None, effect: FaultEffect::Error });
         store.apply(write(pg(0), chunk(0), 1, run(0, 256, 3))).unwrap();
         let poison = std::iter::repeat_with(|| poll_durable(&mut store)).find_map(Result::err).unwrap();
         assert_eq!(poison.during, during);
@@ -140,14 +140,14 @@ fn any_failed_write_or_flush_takes_the_device_out_of_service() {
 }
 
 #[test]
-fn a_failed_read_is_only_that_reads_affair() {
+fn a_failed_read_does_not_poison_the_store() {
     let (device, meta) = formatted(2);
     let faulty = FaultyDevice::new(device);
     let (mut store, _) = Store::open(faulty.clone(), meta, CONFIG).unwrap();
     store.apply(write(pg(0), chunk(0), 1, run(0, 256, 3))).unwrap();
     settle(&mut store);
-    for injected in [Injected::Error, Injected::FlipBit] {
-        faulty.inject(Fault { kind: OpKind::Read, after: 0, within: None, injected });
+    for effect in [FaultEffect::Error, FaultEffect::FlipBit] {
+        faulty.inject(Fault { kind: OpKind::Read, after: 0, within: None, effect });
         assert!(read_now(&mut store, chunk(0), range(0, 2)).is_err());
         assert!(read_now(&mut store, chunk(0), range(0, 2)).is_ok());
     }
@@ -205,7 +205,7 @@ fn ids_are_trimmed_replaced_and_survive() {
 }
 
 #[test]
-fn dropped_groups_and_trimmed_volumes_are_gone_and_their_space_is_free() {
+fn dropped_pgs_and_trimmed_volumes_free_their_space() {
     let (device, meta) = formatted(4);
     let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
     for index in 0..4 {
@@ -297,7 +297,7 @@ fn a_deleted_tree_is_purged_piece_by_piece_and_its_clients_are_forgotten_for_goo
 }
 
 #[test]
-fn tombstones_are_forgotten_only_when_told() {
+fn tombstones_are_purged_only_on_request() {
     let (_, mut store) = opened(2);
     store.apply(write(pg(0), chunk(0), 1, run(0, 256, 3))).unwrap();
     store.apply(write(pg(0), chunk(0), 2, run(0, 256, 0))).unwrap();
@@ -312,13 +312,13 @@ fn tombstones_are_forgotten_only_when_told() {
 
 #[test]
 fn sub_block_writes_are_merged() {
-    let range = BlockRange::around(4000, 200).unwrap();
+    let range = BlockRange::covering(4000, 200).unwrap();
     assert_eq!((range.first(), range.count()), (0, 2));
     let (bytes, checksums) = patch_blocks(&[1; 8192], 4000, &[2; 200]).unwrap();
     assert_eq!((bytes[3999], bytes[4000], bytes[4199], bytes[4200]), (1, 2, 2, 1));
     assert_eq!(checksums, [crc32c::crc32c(&bytes[..4096]), crc32c::crc32c(&bytes[4096..])]);
     assert_eq!(patch_blocks(&[1; 4096], 4000, &[2; 200]), None);
-    assert_eq!(BlockRange::around(1 << 20, 1), None);
+    assert_eq!(BlockRange::covering(1 << 20, 1), None);
     assert_eq!(BlockRange::from_bytes(512, 4096), None);
 }
 
@@ -329,8 +329,8 @@ fn reopened(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, usize
     (store, left, report.configs.iter().any(|(group, _)| *group == pg(0)))
 }
 
-fn known() -> RememberedConfig {
-    RememberedConfig {
+fn known() -> PersistedConfig {
+    PersistedConfig {
         generation: ClusterGeneration(1),
         epoch: Epoch(3),
         primary: None,
@@ -353,7 +353,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
         }
         store.mark_unsynced(pg(0), chunk(4)).unwrap();
         store.apply(write(pg(1), chunk(9), 1, run(0, 1, 7))).unwrap();
-        store.remember(&[(pg(0), known()), (pg(1), known())], Box::new(|result| result.unwrap()));
+        store.persist_configs(&[(pg(0), known()), (pg(1), known())], Box::new(|result| result.unwrap()));
         settle(&mut store);
         let mut steps = 0;
         let mut crashed = false;
@@ -361,7 +361,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             if crash_after == 0 {
                 crashed = true;
             } else {
-                store.forget_config(pg(0), Box::new(|result| result.unwrap()));
+                store.delete_config(pg(0), Box::new(|result| result.unwrap()));
                 steps += 1;
             }
         }
@@ -371,7 +371,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
                 continue;
             }
             steps += 1;
-            if store.drop_some(pg(0), 2).unwrap() == Dropped::All {
+            if store.drop_some(pg(0), 2).unwrap() == DropProgress::All {
                 break;
             }
             settle(&mut store);
@@ -389,8 +389,8 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             return Ok(points);
         }
         // The next incarnation finishes the removal.
-        store.forget_config(pg(0), Box::new(|result| result.unwrap()));
-        while store.drop_some(pg(0), 2).unwrap() != Dropped::All {
+        store.delete_config(pg(0), Box::new(|result| result.unwrap()));
+        while store.drop_some(pg(0), 2).unwrap() != DropProgress::All {
             settle(&mut store);
         }
         poll_durable(&mut store).unwrap();
@@ -404,7 +404,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
 }
 
 #[test]
-fn a_copy_is_dropped_piece_by_piece_and_half_of_it_never_has_a_row() {
+fn a_partly_dropped_replica_never_has_a_config_row() {
     assert!(drop_with_crashes(false).unwrap() >= 5);
     let broken = drop_with_crashes(true).unwrap_err();
     assert!(broken.starts_with("after 1 steps 3 of 5"), "data before the row is noticed: {broken}");
@@ -435,7 +435,7 @@ fn after_a_short_absence_lists_are_as_long_as_what_was_written_meanwhile() {
 }
 
 #[test]
-fn blocks_go_to_their_places_late_and_while_the_device_rests() {
+fn checkpoints_are_deferred_and_run_when_the_device_is_idle() {
     let (_, mut store) = opened(8);
     let bytes = store.stats().journal_bytes;
     let mut sequence = 0;
@@ -449,10 +449,10 @@ fn blocks_go_to_their_places_late_and_while_the_device_rests() {
         some(&mut store);
     }
     assert_eq!(store.stats().checkpoints, 0, "they may be written again");
-    store.use_rest();
+    store.housekeeping();
     poll_durable(&mut store).unwrap();
     assert_eq!(store.stats().checkpoints, 0, "something was written since the last look");
-    store.use_rest();
+    store.housekeeping();
     poll_durable(&mut store).unwrap();
     assert!(store.stats().checkpoints > 0 && store.stats().journal_used_bytes <= bytes / 64, "it rests");
     let rounds = store.stats().checkpoints;
@@ -463,36 +463,36 @@ fn blocks_go_to_their_places_late_and_while_the_device_rests() {
 }
 
 #[test]
-fn the_usual_journal_is_a_share_of_the_device_within_bounds() {
+fn the_default_journal_is_a_bounded_share_of_the_device() {
     let mib = 1 << 20;
-    let usual = [1_u64 << 30, 16 << 30, 1 << 40].map(|total| Geometry::usual_journal(total) / mib);
+    let usual = [1_u64 << 30, 16 << 30, 1 << 40].map(|total| Geometry::default_journal_bytes(total) / mib);
     assert_eq!(usual, [64, 256, 1024]);
 }
 
 #[test]
-fn a_group_gathers_only_after_one_with_several_changes_and_its_owner_is_told() {
+fn a_journal_write_is_deferred_only_after_a_group_with_several_changes() {
     let (_, mut store) = opened(4);
     let mut sequence = 0;
     let mut apply = |store: &mut Store, blocks| {
         sequence += 1;
         store.apply(write(pg(0), chunk(0), sequence, run(0, blocks, 1))).unwrap();
     };
-    let is_ready = |store: &mut Store| store.poll_gathering(&mut Context::from_waker(Waker::noop())).is_ready();
+    let is_ready = |store: &mut Store| store.poll_batching(&mut Context::from_waker(Waker::noop())).is_ready();
     for _ in 0..2 {
         apply(&mut store, 1);
         assert!(is_ready(&mut store) && store.stats().pending_changes == 0, "a lone change does not wait");
     }
     (0..2).for_each(|_| apply(&mut store, 1));
     settle(&mut store);
-    let groups = store.stats().groups;
+    let groups = store.stats().journal_groups;
 
     // A large write reaches the journal queue during the poll, once its data is synced.
     apply(&mut store, WHOLE);
-    assert!(!store.may_gather() && is_ready(&mut store) && store.may_gather());
+    assert!(!store.may_batch() && is_ready(&mut store) && store.may_batch());
     apply(&mut store, 1);
     assert!(!is_ready(&mut store));
-    assert_eq!(store.stats().groups, groups);
-    store.end_gathering();
+    assert_eq!(store.stats().journal_groups, groups);
+    store.end_batching();
     assert!(is_ready(&mut store));
-    assert_eq!((store.stats().groups, store.stats().pending_changes), (groups + 1, 0));
+    assert_eq!((store.stats().journal_groups, store.stats().pending_changes), (groups + 1, 0));
 }

@@ -10,10 +10,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     Bug, MemoryDevice, MemoryMeta,
-    crash::{World, all_are_noticed, seeds},
+    crash::{World, assert_all_detected, seeds},
     layers,
 };
-use crate::device::{SECTORS, Unsynced};
+use crate::device::{SECTORS, UnsyncedPage};
 
 /// Actions per run; each has several IO boundaries.
 const ACTIONS: usize = 160;
@@ -21,7 +21,7 @@ const ACTIONS: usize = 160;
 const LAYERED_ACTIONS: usize = 30;
 
 /// A simulated store and its model.
-pub(super) trait Life {
+pub(super) trait CrashModel {
     /// Performs one random action.
     fn act(&mut self);
     fn disks(&self) -> (&Arc<MemoryDevice>, &Arc<MemoryMeta>);
@@ -29,7 +29,7 @@ pub(super) trait Life {
     fn open(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>);
 }
 
-impl Life for World {
+impl CrashModel for World {
     fn act(&mut self) {
         Self::act(self);
     }
@@ -45,7 +45,7 @@ impl Life for World {
 
 /// Which unsynced pages survive the power loss.
 #[derive(Clone, Copy, Debug)]
-enum Cut {
+enum Survival {
     /// No page survives.
     Lost,
     /// All pages survive.
@@ -62,26 +62,26 @@ enum Cut {
     Random,
 }
 
-impl Cut {
+impl Survival {
     const ALL: [Self; 7] =
         [Self::Lost, Self::Kept, Self::Begun, Self::Reordered, Self::Torn, Self::TornLast, Self::Random];
 
-    fn keeps(self, page: Unsynced, random: &mut impl rand::Rng) -> [bool; SECTORS] {
-        let Unsynced { number, of } = page;
+    fn keeps(self, page: UnsyncedPage, random: &mut impl rand::Rng) -> [bool; SECTORS] {
+        let UnsyncedPage { number, total } = page;
         match self {
             Self::Lost => [false; SECTORS],
             Self::Kept => [true; SECTORS],
-            Self::Begun => [number < of / 2; SECTORS],
-            Self::Reordered => [number >= of / 2; SECTORS],
+            Self::Begun => [number < total / 2; SECTORS],
+            Self::Reordered => [number >= total / 2; SECTORS],
             Self::Torn => std::array::from_fn(|sector| sector % 2 == number % 2),
-            Self::TornLast => std::array::from_fn(|sector| number + 1 < of || sector < SECTORS / 2),
+            Self::TornLast => std::array::from_fn(|sector| number + 1 < total || sector < SECTORS / 2),
             Self::Random => std::array::from_fn(|_| random.random()),
         }
     }
 }
 
 /// Returns how many images were opened.
-fn cut_everywhere(seed: u64, mut world: impl Life, actions: usize) -> u64 {
+fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u64 {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let (mut last, mut opened) = (None, 0);
     for _ in 0..actions {
@@ -92,11 +92,11 @@ fn cut_everywhere(seed: u64, mut world: impl Life, actions: usize) -> u64 {
         if last.replace(boundary) == Some(boundary) {
             continue;
         }
-        for cut in Cut::ALL {
-            let device = device.after_power_cut(|page| cut.keeps(page, &mut random));
+        for cut in Survival::ALL {
+            let device = device.after_power_loss(|page| cut.keeps(page, &mut random));
             for survive in [0, queued] {
-                let meta = meta.after_power_cut(survive);
-                world.open(&device.after_power_cut(|_| [true; SECTORS]), &meta);
+                let meta = meta.after_power_loss(survive);
+                world.open(&device.after_power_loss(|_| [true; SECTORS]), &meta);
                 opened += 1;
                 if queued == 0 {
                     break;
@@ -113,8 +113,8 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
         let opened = std::panic::catch_unwind(|| {
             let mut layered = layers::World::new(seed, None);
             // Warm up until snapshots and clones exist.
-            (0..300).for_each(|_| Life::act(&mut layered));
-            [cut_everywhere(seed, World::new(seed, None), ACTIONS), cut_everywhere(seed, layered, LAYERED_ACTIONS)]
+            (0..300).for_each(|_| CrashModel::act(&mut layered));
+            [crash_everywhere(seed, World::new(seed, None), ACTIONS), crash_everywhere(seed, layered, LAYERED_ACTIONS)]
         });
         let Ok(opened) = opened else { panic!("PFLEX_SEED={seed} fails") };
         println!("seed {seed}: {opened:?} images opened, those of places with layers last");
@@ -125,7 +125,7 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
 #[test]
 fn cutting_everywhere_notices_lying_disks_and_planted_bugs() {
     // Premature reuse of a unit shows only while a checkpoint is in flight; `crash` targets that case.
-    all_are_noticed(8, &[Bug::PersistVisibleOperations, Bug::OverwriteReferenced], |seed, lie| {
-        cut_everywhere(seed, World::new(seed, lie), ACTIONS)
+    assert_all_detected(8, &[Bug::PersistVisibleOperations, Bug::OverwriteReferenced], |seed, lie| {
+        crash_everywhere(seed, World::new(seed, lie), ACTIONS)
     });
 }

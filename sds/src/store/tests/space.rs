@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command};
 
 use super::*;
-use crate::device::{Fault, FaultyDevice, FileConfig, Injected, OpKind};
+use crate::device::{Fault, FaultEffect, FaultyDevice, FileConfig, OpKind};
 
 fn no_space(error: &ApplyError) -> bool {
     matches!(error, ApplyError::NoSpace { .. })
@@ -27,30 +27,30 @@ fn a_device_without_space_is_full_and_goes_on_when_there_is_some() {
     let device = FaultyDevice::new(memory);
     // A failed preallocation is retried at half the size: 16, 8, 4, 2, 1.
     let refuse = |times| {
-        let fault = Fault { kind: OpKind::Allocate, after: 0, within: None, injected: Injected::Error };
+        let fault = Fault { kind: OpKind::Allocate, after: 0, within: None, effect: FaultEffect::Error };
         (0..times).for_each(|_| device.inject(fault.clone()));
     };
     let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
-    store.look_for_space();
+    store.retry_preallocation();
     poll_durable(&mut store).unwrap();
     refuse(5);
     let filled = fill(&mut store, 0);
     assert!((128..290).contains(&filled), "what was allocated ahead, and not more: {filled}");
     settle(&mut store);
     let stats = store.stats();
-    assert_eq!((stats.units_available, u64::from(stats.units_refused)), (0, 300 - filled));
+    assert_eq!((stats.units_available, u64::from(stats.units_unbacked)), (0, 300 - filled));
     assert!(store.poison().is_none());
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 2)).unwrap().data), [7, 0], "it is read");
     assert!(!store.reserve(pg(0), chunk(999), 0), "and reserves nothing");
     store.apply(write(pg(0), chunk(0), 1000, run(1, 1, 8))).expect("a chunk that has its unit has all of its space");
     refuse(1);
-    store.look_for_space();
+    store.retry_preallocation();
     settle(&mut store);
     poll_durable(&mut store).unwrap();
     assert_eq!(store.stats().units_available, 0, "asked in vain");
-    store.look_for_space();
+    store.retry_preallocation();
     poll_durable(&mut store).unwrap();
-    assert_eq!((u64::from(store.stats().units_available), store.stats().units_refused), (300 - filled, 0));
+    assert_eq!((u64::from(store.stats().units_available), store.stats().units_unbacked), (300 - filled, 0));
     assert_eq!(fill(&mut store, filled), 300);
     settle(&mut store);
     close(store).unwrap();
@@ -79,13 +79,13 @@ async fn a_full_file_system_is_a_full_device() {
     let Some(_mounted) = Mounted::new(directory.path(), "128m") else {
         return println!("skipped: only root may mount a file system");
     };
-    let files = FileConfig::beside(&directory.path().join("device"));
+    let files = FileConfig::default_layout(&directory.path().join("device"));
     let meta = MemoryMeta::new();
     Store::format_files(&files, 1 << 30, false, meta.as_ref(), &FORMAT).unwrap();
     let ballast = directory.path().join("ballast");
     std::fs::write(&ballast, vec![1; 60 << 20]).unwrap();
     let (mut store, _) = Store::open_files(&files, meta.clone(), CONFIG).unwrap();
-    store.look_for_space();
+    store.retry_preallocation();
     let mut written = 0;
     let mut refused = None;
     // Write whole chunks, so that the preallocated space is really used.
@@ -107,7 +107,7 @@ async fn a_full_file_system_is_a_full_device() {
     std::fs::remove_file(&ballast).unwrap();
     let mut found = false;
     for _ in 0..3000 {
-        store.look_for_space();
+        store.retry_preallocation();
         match store.apply(write(pg(0), chunk(1000), 1001, run(0, 1, 3))) {
             Ok(_) => {
                 found = true;

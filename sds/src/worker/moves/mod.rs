@@ -18,12 +18,12 @@ use pflex_proto::{
     tree::Move,
 };
 
-use self::{round::Round, source::Piece};
+use self::{round::MoveRound, source::Piece};
 use crate::{
     replication::RequestId,
     store::Store,
     worker::{
-        connections::Connections, env::Env, heads::Heads, links::Links, pg_table::PgTable, requests::Requests,
+        connections::Connections, env::Env, heads::HeadLayers, links::Links, pg_table::PgTable, requests::Requests,
         sorting::PgSplit,
     },
 };
@@ -32,7 +32,7 @@ use crate::{
 pub(super) struct MoveContext<'a> {
     pub(super) env: &'a Env,
     pub(super) store: &'a Store,
-    pub(super) heads: &'a Heads,
+    pub(super) heads: &'a HeadLayers,
     pub(super) pgs: &'a mut PgTable,
     pub(super) links: &'a mut Links,
     pub(super) connections: &'a mut Connections,
@@ -42,9 +42,9 @@ pub(super) struct MoveContext<'a> {
 
 /// The volume moves that involve this device.
 #[derive(Debug, Default)]
-pub(super) struct Moves {
+pub(super) struct VolumeMoves {
     /// The moves out of this device's pool, by source tree.
-    outgoing: BTreeMap<VtreeId, Round>,
+    outgoing: BTreeMap<VtreeId, MoveRound>,
     /// The pieces of outgoing moves that are in flight: being read here or written at the target.
     pieces: HashMap<RequestId, Piece>,
     /// The moves into this device's pool, by target tree.
@@ -53,7 +53,7 @@ pub(super) struct Moves {
     has_work: bool,
 }
 
-impl Moves {
+impl VolumeMoves {
     /// Returns whether the event loop should run again without waiting.
     pub(super) const fn has_work(&self) -> bool {
         self.has_work
@@ -65,13 +65,13 @@ impl Moves {
     }
 
     /// Stops copying a PG whose primary is no longer here, because the local replica may be deleted in mid-scan.
-    pub(super) fn lead_lost(&mut self, pg: PgId) {
-        self.outgoing.values_mut().for_each(|round| round.give_up(pg));
+    pub(super) fn on_primary_lost(&mut self, pg: PgId) {
+        self.outgoing.values_mut().for_each(|round| round.abandon_pg(pg));
     }
 
     /// Updates the moves from the map that was just put in force. Returns the pseudo volumes of the incoming moves
     /// that have ended.
-    pub(super) fn follow_map(&mut self, env: &Env, heads: &Heads) -> BTreeSet<VolumeId> {
+    pub(super) fn follow_map(&mut self, env: &Env, heads: &HeadLayers) -> BTreeSet<VolumeId> {
         let map = heads.map();
         let pool = map.devices.get(&env.own.device).and_then(|device| map.pools.get(&device.pool?));
         let mut before = std::mem::take(&mut self.outgoing);
@@ -81,18 +81,19 @@ impl Moves {
                 self.incoming.insert(moving.to_tree, moving.clone());
             }
             if tree.pool == pool.id {
-                self.outgoing.insert(tree.id, Round::after(before.remove(&tree.id), tree, moving, pool.pg_count));
+                self.outgoing
+                    .insert(tree.id, MoveRound::from_map(before.remove(&tree.id), tree, moving, pool.pg_count));
             }
         }
         was_incoming.keys().filter(|tree| !self.incoming.contains_key(tree)).map(|tree| VolumeId(tree.0)).collect()
     }
 
     /// Drops the pieces of rounds that have ended, and dials the devices of the target pools.
-    pub(super) fn retarget(&mut self, heads: &Heads, links: &mut Links, connections: &mut Connections) {
+    pub(super) fn retarget(&mut self, heads: &HeadLayers, links: &mut Links, connections: &mut Connections) {
         let map = heads.map();
-        let Moves { outgoing, pieces, .. } = self;
+        let VolumeMoves { outgoing, pieces, .. } = self;
         pieces.retain(|request, piece| {
-            outgoing.get(&piece.place.vtree).is_some_and(|round| round.awaits(piece.place, *request))
+            outgoing.get(&piece.stack.vtree).is_some_and(|round| round.is_in_flight(piece.stack, *request))
         });
         let pools: BTreeSet<_> = outgoing.values().map(|round| round.moving.to_pool).collect();
         let targets = map.devices.values().filter(|device| device.pool.is_some_and(|pool| pools.contains(&pool)));
@@ -111,7 +112,7 @@ impl Moves {
         for request in late.map(|(request, _)| *request).collect::<Vec<_>>() {
             self.on_copied(env, request, Err("a server of the target pool did not answer in time".to_owned()));
         }
-        self.outgoing.values_mut().for_each(Round::tick);
+        self.outgoing.values_mut().for_each(MoveRound::tick);
         self.has_work |= !self.outgoing.is_empty();
     }
 
@@ -130,12 +131,12 @@ impl Moves {
 
     /// Returns whether any move throttles client writes.
     pub(super) fn throttles_writes(&self) -> bool {
-        self.outgoing.values().any(Round::slows_writes)
+        self.outgoing.values().any(MoveRound::throttles_writes)
     }
 
     /// Publishes the progress for the MDM leader.
     pub(super) fn publish(&self, env: &Env) {
-        let progress: Vec<_> = self.outgoing.values().map(Round::progress).collect();
+        let progress: Vec<_> = self.outgoing.values().map(MoveRound::progress).collect();
         env.counters.layers.send_if_modified(|layers| std::mem::replace(&mut layers.moves, progress) != layers.moves);
     }
 }

@@ -22,8 +22,8 @@ use crate::{
     worker::{
         connection::copied_if_small,
         env::Env,
-        moves::Moves,
-        pending::{Asks, Pending},
+        moves::VolumeMoves,
+        pending::{PendingRequest, RequestKind},
         pg_table::PgTable,
         requests::{RequestContext, Requests},
         spans::RequestSpan,
@@ -52,30 +52,31 @@ pub(in crate::worker) fn on_copy(
     requests: &mut Requests,
     cx: &mut RequestContext<'_>,
     connection: ConnectionId,
-    frame_request: u64,
+    frame_request_id: u64,
     copy: &CopyRequest,
     payload: &Bytes,
 ) {
     let (head, kind) =
-        match cx.moves.head_of_copy(cx.env, cx.pgs, copy).and_then(|head| Ok((head, content(copy, payload)?))) {
+        match cx.moves.head_of_copy(cx.env, cx.pgs, copy).and_then(|head| Ok((head, verified_content(copy, payload)?)))
+        {
             Ok(checked) => checked,
-            Err((code, why)) => return cx.connections.refuse(connection, frame_request, code, why.to_owned()),
+            Err((code, why)) => return cx.connections.refuse(connection, frame_request_id, code, why.to_owned()),
         };
     // The target tree's id serves as a pseudo volume id; no real volume has that number.
     let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
     let extent = Extent { offset: copy.offset, length: copy.length };
-    let request = requests.add(Pending {
+    let request = requests.add(PendingRequest {
         connection,
-        frame_request,
+        frame_request_id,
         sdc,
         volume,
         pg: copy.pg,
         extent,
-        asks: Asks::Write,
-        since: MonotonicTime::now(),
-        creates: None,
-        called_back: false,
-        authority: None,
+        kind: RequestKind::Write,
+        admitted_at: MonotonicTime::now(),
+        reserved_chunk: None,
+        recalled: false,
+        authorization: None,
         span: RequestSpan::default(),
     });
     let of_move = ExecutedWrite { sdc, volume, operation: OperationId(0), low_water: OperationId(0) };
@@ -99,7 +100,7 @@ pub(in crate::worker) fn on_copy(
     requests.submit_write(cx, copy.pg, write);
 }
 
-impl Moves {
+impl VolumeMoves {
     fn head_of_copy(
         &self,
         env: &Env,
@@ -117,11 +118,11 @@ impl Moves {
         if pool.map(|pool| PgId { pool: pool.id, index: pg_of(chunk.vtree, chunk.index, pool.pg_count) }) != Some(*pg) {
             return Err((RefusalCode::WrongEpoch, "the placement groups of the target pool were split"));
         }
-        Ok(Head::of(chunk.layer, Arc::new(tree.view(chunk.layer))))
+        Ok(Head::layered(chunk.layer, Arc::new(tree.view(chunk.layer))))
     }
 }
 
-fn content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
+fn verified_content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
     if BlockRange::from_bytes(copy.offset, copy.length).is_none() {
         return Err((RefusalCode::BadRange, "a volume move must copy whole blocks of one chunk"));
     }

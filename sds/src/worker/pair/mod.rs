@@ -31,14 +31,14 @@ use volumes::{Layers, Volumes};
 
 use super::{command::Report, testing, wire};
 use crate::{
-    device::{Lie, MemoryDevice, SECTORS},
+    device::{DurabilityBug, MemoryDevice, SECTORS},
     payload::Payload,
     replication::{
-        Body, ClientFlush, ClientKey, ClientWrite, CoreConfig, Effect, Event, Extent, Head, Message, Outcome, Proposal,
-        ProposalReason, Refusal, RequestId, Time, WriteKind,
+        Body, ClientFlush, ClientKey, ClientWrite, CoreConfig, Effect, Event, Extent, Head, Message, Outcome,
+        PgRejection, Proposal, ProposalReason, RequestId, Time, WriteKind,
     },
     store::{BlockRange, MemoryMeta, OperationSnapshot},
-    worker::{departed::Departed, reads::Fetched, worker::Worker},
+    worker::{departed::StaleReplicaGc, reads::ReadCompletion, worker::Worker},
 };
 
 mod volumes;
@@ -47,13 +47,13 @@ const CHUNKS: u64 = 6;
 const CLIENT: ClientKey = ClientKey { sdc: SdcId(3), volume: VolumeId(4) };
 const BLOCK: usize = BLOCK_SIZE as usize;
 /// Number of simulated power losses per run.
-const CUTS: usize = 80;
+const POWER_LOSSES: usize = 80;
 
 /// An injected fault that the checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Plant {
+enum InjectedFault {
     /// The second disk falsely reports data as durable.
-    Lie(Lie),
+    Lie(DurabilityBug),
     /// One write reaches the second replica with altered bytes.
     Altered,
     /// The application treats a writeback acknowledgement as durable.
@@ -62,7 +62,7 @@ enum Plant {
 
 /// The scenario of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum Scenario {
     Sync,
     Writeback,
     /// Snapshots and clones, in a `sync` pool.
@@ -88,19 +88,19 @@ struct Write {
     ordered: bool,
     answered: bool,
     /// The write must survive a power loss.
-    promised: bool,
+    must_survive: bool,
 }
 
 /// One replica, without its event loop.
-struct Copy {
+struct TestReplica {
     worker: Worker,
     device: Arc<MemoryDevice>,
     meta: Arc<MemoryMeta>,
-    fetched: mpsc::UnboundedReceiver<Fetched>,
+    fetched: mpsc::UnboundedReceiver<ReadCompletion>,
     _reports: mpsc::Receiver<Report>,
 }
 
-impl Copy {
+impl TestReplica {
     fn open(n: u8, device: Arc<MemoryDevice>, meta: Arc<MemoryMeta>) -> Self {
         let (config, reports) = testing::config_of(n, device.clone(), &meta);
         let (_, commands) = mpsc::channel(1);
@@ -108,7 +108,7 @@ impl Copy {
         let (sender, fetched) = mpsc::unbounded_channel();
         worker.read_completions = sender;
         // The test has no map and so persists no configuration rows; do not treat the data as a stale replica.
-        worker.departed = Departed::new(worker.env.own.device, Revision(1), Duration::ZERO, Vec::new()).0;
+        worker.stale_replicas = StaleReplicaGc::new(worker.env.own.device, Revision(1), Duration::ZERO, Vec::new()).0;
         Self { worker, device, meta, fetched, _reports: reports }
     }
 
@@ -120,7 +120,7 @@ impl Copy {
 /// Two replicas, the links between them, and the history of writes.
 struct Pair {
     random: ChaCha8Rng,
-    copies: [Copy; 2],
+    replicas: [TestReplica; 2],
     /// Messages in flight to each replica. They are lost only when power fails.
     wires: [VecDeque<Message<Payload>>; 2],
     trees: [wire::LastTrees; 2],
@@ -129,85 +129,86 @@ struct Pair {
     /// The replica that starts as primary of the first PG.
     first: usize,
     /// PGs whose primary handed its role to the other replica, because that one has more writes (S26).
-    given: [bool; 2],
+    handed_over: [bool; 2],
     operation: u64,
     history: BTreeMap<ChunkId, Vec<Write>>,
     writeback: bool,
     /// FLUSHes in flight, with the writes that they cover.
     flushes: BTreeMap<RequestId, Vec<RequestId>>,
-    plant: Option<Plant>,
+    fault: Option<InjectedFault>,
     /// Only in the `Layers` scenario.
     volumes: Option<Volumes>,
     merged: u64,
 }
 
 impl Pair {
-    fn new(seed: u64, kind: Kind) -> Self {
-        let copies = [1, 2].map(|n| {
+    fn new(seed: u64, kind: Scenario) -> Self {
+        let replicas = [1, 2].map(|n| {
             let (device, meta) = testing::disk_of(n);
-            Copy::open(n, device, meta)
+            TestReplica::open(n, device, meta)
         });
         let history = (0..CHUNKS).map(|index| (chunk(index), Vec::new())).collect();
         let random = ChaCha8Rng::seed_from_u64(seed);
-        let volumes = (kind == Kind::Layers).then(Volumes::new);
-        let writeback = kind == Kind::Writeback;
-        Self { writeback, volumes, ..Self::of(random, copies, Epoch(1), 0, 0, history) }
+        let volumes = (kind == Scenario::Layers).then(Volumes::new);
+        let writeback = kind == Scenario::Writeback;
+        Self { writeback, volumes, ..Self::from_parts(random, replicas, Epoch(1), 0, 0, history) }
     }
 
-    fn of(
+    fn from_parts(
         random: ChaCha8Rng,
-        copies: [Copy; 2],
+        replicas: [TestReplica; 2],
         epoch: Epoch,
         first: usize,
         operation: u64,
         history: BTreeMap<ChunkId, Vec<Write>>,
     ) -> Self {
         // Long after any lease of an earlier incarnation has expired.
-        let now = Time(copies[0].worker.env.time().0 + u64::try_from(Duration::from_secs(60).as_nanos()).unwrap());
+        let now = Time(replicas[0].worker.env.time().0 + u64::try_from(Duration::from_secs(60).as_nanos()).unwrap());
         let (wires, trees, flushes) = Default::default();
-        let given = [false; 2];
+        let handed_over = [false; 2];
         Self {
             random,
-            copies,
+            replicas,
             wires,
             trees,
             now,
             epoch,
             first,
-            given,
+            handed_over,
             operation,
             history,
             writeback: false,
             flushes,
-            plant: None,
+            fault: None,
             volumes: None,
             merged: 0,
         }
     }
 
-    fn leader(&self, of: PgId) -> usize {
+    fn primary(&self, of: PgId) -> usize {
         let index = of.index.get() as usize;
-        (self.first + index + usize::from(self.given[index])) % 2
+        (self.first + index + usize::from(self.handed_over[index])) % 2
     }
 
     /// Returns the volatility id, which changes with each epoch because both replicas lose their memory.
-    fn memory(&self) -> VolatilityId {
+    fn volatility(&self) -> VolatilityId {
         VolatilityId(self.epoch.0)
     }
 
     /// Delivers the current epoch's configuration to both replicas.
     fn configure(&mut self) {
-        let members = [self.copies[0].own(), self.copies[1].own()];
-        for (copy, peer) in [(0, members[1]), (1, members[0])] {
+        let members = [self.replicas[0].own(), self.replicas[1].own()];
+        for (replica, peer) in [(0, members[1]), (1, members[0])] {
             for of in [pg(0), pg(1)] {
-                let primary = Some(members[self.leader(of)].device);
-                let (epoch, in_sync, volatility) = (self.epoch, members.to_vec(), self.memory());
-                let (writeback, forced, to_activate) = (self.writeback, false, false);
-                let config = CoreConfig { pg: of, epoch, primary, in_sync, volatility, writeback, forced, to_activate };
-                let worker = &mut self.copies[copy].worker;
+                let primary = Some(members[self.primary(of)].device);
+                let (epoch, in_sync, volatility) = (self.epoch, members.to_vec(), self.volatility());
+                let (writeback, forced, needs_activation) = (self.writeback, false, false);
+                let config =
+                    CoreConfig { pg: of, epoch, primary, in_sync, volatility, writeback, forced, needs_activation };
+                let worker = &mut self.replicas[replica].worker;
                 worker.pgs.get_or_create(&worker.links, of);
                 worker.pgs.push(of, Event::PeerConnected(peer));
-                worker.pgs.extend(self.volumes.as_ref().map(|volumes| (of, volumes.told())));
+                worker.pgs.extend(self.volumes.as_ref().map(|volumes| (of, volumes.trees_event())));
                 worker.pgs.push(of, Event::Config { config, joiners: Vec::new() });
             }
         }
@@ -216,25 +217,27 @@ impl Pair {
     /// Runs until both PGs are serving.
     async fn serve(&mut self) {
         self.configure();
-        let mut given = self.given;
+        let mut given = self.handed_over;
         for turn in 0.. {
             if turn > 1000 {
-                let status = |copy: &Copy| copy.worker.pgs.slots().map(|slot| slot.core.status()).collect::<Vec<_>>();
-                panic!("epoch {}: the groups are not opened: {:?}", self.epoch, self.copies.each_ref().map(status));
+                let status = |replica: &TestReplica| {
+                    replica.worker.pgs.replicas().map(|slot| slot.core.status()).collect::<Vec<_>>()
+                };
+                panic!("epoch {}: the groups are not opened: {:?}", self.epoch, self.replicas.each_ref().map(status));
             }
-            self.everything().await;
-            if given != self.given {
-                given = self.given;
+            self.run_until_idle().await;
+            if given != self.handed_over {
+                given = self.handed_over;
                 self.epoch = self.epoch.next();
                 self.configure();
                 continue;
             }
-            let served = |of: PgId| self.copies[self.leader(of)].worker.pgs[&of].core.is_serving();
+            let served = |of: PgId| self.replicas[self.primary(of)].worker.pgs[&of].core.is_serving();
             if served(pg(0)) && served(pg(1)) {
                 return;
             }
-            for copy in &mut self.copies {
-                copy.worker.pgs.broadcast(|| Event::Tick { jitter: 0 });
+            for replica in &mut self.replicas {
+                replica.worker.pgs.broadcast(|| Event::Tick { jitter: 0 });
             }
         }
     }
@@ -242,34 +245,34 @@ impl Pair {
     /// Processes the completions and events of one replica. Returns whether there were any.
     fn pump(&mut self, at: usize) -> bool {
         let mut some = false;
-        let copy = &mut self.copies[at];
-        while let Ok(fetched) = copy.fetched.try_recv() {
-            copy.worker.disk_reader().on_completion(fetched);
+        let replica = &mut self.replicas[at];
+        while let Ok(fetched) = replica.fetched.try_recv() {
+            replica.worker.disk_reader().on_completion(fetched);
         }
-        if let Poll::Ready(durable) = copy.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
-            copy.worker.on_durable(durable);
+        if let Poll::Ready(durable) = replica.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
+            replica.worker.on_durable(durable);
             some = true;
         }
-        some |= !copy.worker.pgs.events().is_empty();
+        some |= !replica.worker.pgs.events().is_empty();
         let mut effects = Vec::new();
-        while let Some((of, _)) = self.copies[at].worker.pgs.handle_next(|| self.now, &mut effects) {
+        while let Some((of, _)) = self.replicas[at].worker.pgs.handle_next(|| self.now, &mut effects) {
             for effect in effects.drain(..) {
                 match effect {
                     Effect::Send(message) => self.send(message),
-                    Effect::Reply { request, outcome } => self.answered(request, &outcome),
-                    Effect::Propose(Proposal { reason: ProposalReason::HasMore(_), expected_epoch, .. })
+                    Effect::Reply { request, outcome } => self.on_reply(request, &outcome),
+                    Effect::Propose(Proposal { reason: ProposalReason::HasNewerWrites(_), expected_epoch, .. })
                         if expected_epoch == self.epoch =>
                     {
-                        self.given[of.index.get() as usize] ^= true;
+                        self.handed_over[of.index.get() as usize] ^= true;
                     }
                     Effect::Propose(_) | Effect::FetchConfig { .. } | Effect::RenewLeases => {}
                     other => {
                         if let Effect::Apply { write, .. } = &other
-                            && self.leader(of) == at
+                            && self.primary(of) == at
                         {
-                            self.ordered(write.chunk, RequestId(write.operation.0));
+                            self.on_ordered(write.chunk, RequestId(write.operation.0));
                         }
-                        self.copies[at].worker.execute(of, other);
+                        self.replicas[at].worker.execute(of, other);
                     }
                 }
             }
@@ -279,15 +282,15 @@ impl Pair {
 
     /// Sends a message through the wire encoding.
     fn send(&mut self, mut message: Message<Payload>) {
-        let to = usize::from(message.to == self.copies[1].own());
-        if self.plant == Some(Plant::Altered)
+        let to = usize::from(message.to == self.replicas[1].own());
+        if self.fault == Some(InjectedFault::Altered)
             && to == 1
             && let Body::Write { write, .. } = &mut message.body
             && let WriteKind::Data(payload) = &mut write.kind
         {
             let altered: Vec<u8> = payload.data.iter().map(|byte| byte ^ 0x55).collect();
             *payload = Payload::computed(altered.into());
-            self.plant = None;
+            self.fault = None;
         }
         let mut body = Vec::new();
         let payload = wire::encode(&message, &mut self.trees[to], &mut body);
@@ -297,24 +300,26 @@ impl Pair {
 
     fn deliver(&mut self, to: usize) -> bool {
         let Some(message) = self.wires[to].pop_front() else { return false };
-        self.copies[to].worker.pgs.push(message.pg, Event::Message(message));
+        self.replicas[to].worker.pgs.push(message.pg, Event::Message(message));
         self.pump(to);
         true
     }
 
-    fn answered(&mut self, request: RequestId, outcome: &Outcome<Payload>) {
+    fn on_reply(&mut self, request: RequestId, outcome: &Outcome<Payload>) {
         let mut writes = self.history.values_mut().flatten();
         if let Some(covered) = self.flushes.remove(&request) {
             assert!(matches!(outcome, Outcome::Flushed { .. }), "its memory is the present one: {outcome:?}");
-            return writes.filter(|write| covered.contains(&write.request)).for_each(|write| write.promised = true);
+            return writes.filter(|write| covered.contains(&write.request)).for_each(|write| write.must_survive = true);
         }
-        if self.volumes.is_some() && matches!(outcome, Outcome::Refused(Refusal::NoSpace { .. } | Refusal::Cancelled)) {
+        if self.volumes.is_some()
+            && matches!(outcome, Outcome::Refused(PgRejection::NoSpace { .. } | PgRejection::Cancelled))
+        {
             return self.history.values_mut().for_each(|writes| writes.retain(|write| write.request != request));
         }
         assert!(matches!(outcome, Outcome::Written { .. }), "there is space for all of it: {outcome:?}");
         let write = writes.find(|write| write.request == request).expect("it was asked for");
         write.answered = true;
-        write.promised |= !self.writeback || write.fua || self.plant == Some(Plant::NoFlush);
+        write.must_survive |= !self.writeback || write.fua || self.fault == Some(InjectedFault::NoFlush);
     }
 
     /// Sends a FLUSH to one PG, covering every write acknowledged there so far (S14).
@@ -322,16 +327,16 @@ impl Pair {
         self.operation += 1;
         let request = RequestId(self.operation);
         let writes = (0..CHUNKS).filter(|index| pg(*index) == of).flat_map(|index| &self.history[&chunk(index)]);
-        let covered = writes.filter(|write| write.answered && !write.promised).map(|write| write.request).collect();
+        let covered = writes.filter(|write| write.answered && !write.must_survive).map(|write| write.request).collect();
         self.flushes.insert(request, covered);
-        let flush = ClientFlush { request, epoch: self.epoch, volatility: self.memory() };
-        let leader = self.leader(of);
-        self.copies[leader].worker.pgs.push(of, Event::Flush(flush));
-        self.pump(leader);
+        let flush = ClientFlush { request, epoch: self.epoch, volatility: self.volatility() };
+        let primary = self.primary(of);
+        self.replicas[primary].worker.pgs.push(of, Event::Flush(flush));
+        self.pump(primary);
     }
 
     /// Runs until nothing is in flight.
-    async fn everything(&mut self) {
+    async fn run_until_idle(&mut self) {
         loop {
             // Disk reads run as tasks.
             tokio::task::yield_now().await;
@@ -339,9 +344,14 @@ impl Pair {
             for at in [0, 1] {
                 moved |= self.pump(at);
                 moved |= self.deliver(at);
-                moved |= self.copies[at].device.step(&mut self.random) | self.copies[at].meta.step();
+                moved |= self.replicas[at].device.step(&mut self.random) | self.replicas[at].meta.step();
             }
-            if !moved && self.copies.iter().all(|copy| copy.worker.pgs.events().is_empty() && copy.fetched.is_empty()) {
+            if !moved
+                && self
+                    .replicas
+                    .iter()
+                    .all(|replica| replica.worker.pgs.events().is_empty() && replica.fetched.is_empty())
+            {
                 return;
             }
         }
@@ -349,11 +359,11 @@ impl Pair {
 
     fn write(&mut self, index: u64, blocks: BlockRange, tag: u32) {
         let (id, of) = (chunk(index), pg(index));
-        let leader = self.leader(of);
-        let layer = self.volumes.as_ref().map_or(LayerId(0), |volumes| volumes.some_head(&mut self.random));
-        let head = self.volumes.as_ref().map(|volumes| Head::of(layer, Arc::new(volumes.tree.view(layer))));
-        let worker = &mut self.copies[leader].worker;
-        let creates_chunk = tag != 0 && !worker.store.has_room(ChunkId { layer, ..id }, blocks);
+        let primary = self.primary(of);
+        let layer = self.volumes.as_ref().map_or(LayerId(0), |volumes| volumes.random_head(&mut self.random));
+        let head = self.volumes.as_ref().map(|volumes| Head::layered(layer, Arc::new(volumes.tree.view(layer))));
+        let worker = &mut self.replicas[primary].worker;
+        let creates_chunk = tag != 0 && !worker.store.is_allocated(ChunkId { layer, ..id }, blocks);
         if creates_chunk && layer == LayerId(0) && !worker.store.reserve(of, id, 0) {
             return;
         }
@@ -377,13 +387,13 @@ impl Pair {
             fua,
             trace: None,
         };
-        let write_of = Write { request, layer, blocks, tag, fua, ordered: false, answered: false, promised: false };
+        let write_of = Write { request, layer, blocks, tag, fua, ordered: false, answered: false, must_survive: false };
         self.history.get_mut(&id).expect("a chunk of the test").push(write_of);
         worker.pgs.push(of, Event::Write(write));
-        self.pump(leader);
+        self.pump(primary);
     }
 
-    fn some_write(&mut self) {
+    fn random_write(&mut self) {
         let count = match self.random.random_range(0..10) {
             // Keep writes small: every layer takes its own space for them.
             _ if self.volumes.is_some() => self.random.random_range(1..20),
@@ -398,17 +408,17 @@ impl Pair {
     }
 
     /// Performs one random action.
-    async fn act(&mut self) {
+    async fn random_action(&mut self) {
         self.now.0 += 1000;
         let at = self.random.random_range(0..2);
         match self.random.random_range(0..100) {
             0..3 if self.writeback => self.flush(pg(at as u64)),
             0..3 if self.volumes.is_some() => self.change_volumes(),
             3..6 if self.volumes.is_some() => self.merge(at),
-            0..20 => self.some_write(),
+            0..20 => self.random_write(),
             20..55 => drop(self.deliver(at)),
-            55..80 => drop(self.copies[at].device.step(&mut self.random)),
-            80..83 => drop(self.copies[at].meta.step()),
+            55..80 => drop(self.replicas[at].device.step(&mut self.random)),
+            80..83 => drop(self.replicas[at].meta.step()),
             _ => {
                 tokio::task::yield_now().await;
                 self.pump(at);
@@ -418,24 +428,24 @@ impl Pair {
 
     /// Returns a counter that changes whenever a disk operation is submitted or completed.
     fn boundary(&self) -> u64 {
-        self.copies.iter().map(|copy| copy.device.boundary() + copy.meta.queued() as u64).sum()
+        self.replicas.iter().map(|replica| replica.device.boundary() + replica.meta.queued() as u64).sum()
     }
 
     /// Returns the pair as it would restart after a power loss now. `self` keeps running.
-    fn after_power_cut(&mut self) -> Self {
+    fn after_power_loss(&mut self) -> Self {
         let style = self.random.random_range(0..5);
         let mut random = ChaCha8Rng::seed_from_u64(self.random.random());
-        let copies = [0, 1].map(|at| {
-            let copy = &self.copies[at];
-            let device = copy.device.after_power_cut(|page| match style {
+        let replicas = [0, 1].map(|at| {
+            let replica = &self.replicas[at];
+            let device = replica.device.after_power_loss(|page| match style {
                 0 => [false; SECTORS],
                 1 => [true; SECTORS],
-                2 => [page.number < page.of / 2; SECTORS],
-                3 => [page.number >= page.of / 2; SECTORS],
+                2 => [page.number < page.total / 2; SECTORS],
+                3 => [page.number >= page.total / 2; SECTORS],
                 _ => std::array::from_fn(|_| random.random()),
             });
-            let meta = copy.meta.after_power_cut(random.random_range(0..=copy.meta.queued()));
-            Copy::open(at as u8 + 1, device, meta)
+            let meta = replica.meta.after_power_loss(random.random_range(0..=replica.meta.queued()));
+            TestReplica::open(at as u8 + 1, device, meta)
         });
         let writes = |writes: &Vec<Write>| {
             let copied = writes.iter().map(|write| Write { ..*write });
@@ -444,7 +454,7 @@ impl Pair {
         let history = self.history.iter().map(|(id, all)| (*id, writes(all))).collect();
         let (epoch, first) = (Epoch(self.epoch.0 + 1), self.random.random_range(0..2));
         let (writeback, volumes) = (self.writeback, self.volumes.clone());
-        Self { writeback, volumes, ..Self::of(random, copies, epoch, first, self.operation, history) }
+        Self { writeback, volumes, ..Self::from_parts(random, replicas, epoch, first, self.operation, history) }
     }
 
     /// Checks the invariants listed in the module documentation.
@@ -455,8 +465,8 @@ impl Pair {
             let mut tags = Vec::new();
             for view in &views {
                 let mut content = Vec::new();
-                for copy in &mut self.copies {
-                    let read = copy.worker.store.read_through(view, id, BlockRange::WHOLE).await;
+                for replica in &mut self.replicas {
+                    let read = replica.worker.store.read_through(view, id, BlockRange::WHOLE).await;
                     let read = read.expect("what is there can be read");
                     content.push((read.version, read.data));
                 }
@@ -466,17 +476,17 @@ impl Pair {
                 tags.push(own.1.chunks_exact(BLOCK).map(tag).collect::<Vec<_>>());
             }
             if let Some(Volumes { tree, .. }) = &self.volumes {
-                let [own, theirs] = [0, 1].map(|at| self.copies[at].worker.store.sums(id, tree));
+                let [own, theirs] = [0, 1].map(|at| self.replicas[at].worker.store.sums(id, tree));
                 assert_eq!(own, theirs, "L11: living layers of chunk {index}, whatever each copy merged");
             }
             let writes = self.history.get_mut(&id).expect("a chunk of the test");
-            let promised = writes.iter().rposition(|write| write.promised).map_or(0, |last| last + 1);
+            let promised = writes.iter().rposition(|write| write.must_survive).map_or(0, |last| last + 1);
             // All volumes must reflect the same prefix of the write order.
             let mut layers = Layers::default();
             writes[..promised].iter().for_each(|write| layers.put(write));
             let stands = (promised..=writes.len()).find(|count| {
                 writes[promised..*count].last().into_iter().for_each(|write| layers.put(write));
-                views.iter().zip(&tags).all(|(view, tags)| layers.seen(view, id.index) == *tags)
+                views.iter().zip(&tags).all(|(view, tags)| layers.visible_tags(view, id.index) == *tags)
             });
             let Some(stands) = stands else {
                 panic!("I2: chunk {index} is not what its first {promised} writes made it, or some more");
@@ -485,7 +495,7 @@ impl Pair {
             writes.truncate(stands);
         }
         for of in [pg(0), pg(1)] {
-            let [own, theirs] = [0, 1].map(|at| sorted(self.copies[at].worker.store.operations(of)));
+            let [own, theirs] = [0, 1].map(|at| sorted(self.replicas[at].worker.store.operations(of)));
             assert_eq!(own, theirs, "I4: the operation ids of {of}");
         }
     }
@@ -502,8 +512,8 @@ fn tag(block: &[u8]) -> u32 {
     u32::from_le_bytes(block[..4].try_into().expect("four bytes"))
 }
 
-async fn live(seed: u64, kind: Kind, plant: Option<Plant>) {
-    let writeback = kind == Kind::Writeback;
+async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
+    let writeback = kind == Scenario::Writeback;
     let mut pair = Pair::new(seed, kind);
     pair.serve().await;
     // Write enough that journal checkpoints have begun.
@@ -512,78 +522,81 @@ async fn live(seed: u64, kind: Kind, plant: Option<Plant>) {
             pair.first_snapshot();
         }
         pair.write(index % CHUNKS, BlockRange::new((index % 16) as u16 * 15, 15).expect("inside"), index as u32 + 1);
-        pair.everything().await;
+        pair.run_until_idle().await;
     }
-    for copy in &pair.copies {
-        copy.device.set_manual(true);
-        copy.meta.set_manual(true);
+    for replica in &pair.replicas {
+        replica.device.set_manual(true);
+        replica.meta.set_manual(true);
     }
-    pair.plant = plant;
-    if let Some(Plant::Lie(lie)) = plant {
-        pair.copies[1].device.set_lie(lie);
+    pair.fault = fault;
+    if let Some(InjectedFault::Lie(lie)) = fault {
+        pair.replicas[1].device.set_durability_bug(lie);
     }
     let (mut cuts, mut last) = (0, pair.boundary());
-    while cuts < CUTS {
-        pair.act().await;
-        if cuts >= CUTS / 2 && pair.merged == 0 {
+    while cuts < POWER_LOSSES {
+        pair.random_action().await;
+        if cuts >= POWER_LOSSES / 2 && pair.merged == 0 {
             pair.force_merge().await;
         }
         if pair.boundary() == std::mem::replace(&mut last, pair.boundary()) {
             continue;
         }
         cuts += 1;
-        let mut after = pair.after_power_cut();
+        let mut after = pair.after_power_loss();
         after.serve().await;
         after.check().await;
         // The restarted replicas must accept new writes.
         (0..CHUNKS).for_each(|index| after.write(index, BlockRange::new(7, 9).expect("inside"), 77));
-        after.everything().await;
+        after.run_until_idle().await;
         assert!(after.history.values().all(|writes| writes.last().is_some_and(|write| write.answered)));
         if writeback {
             [pg(0), pg(1)].into_iter().for_each(|of| after.flush(of));
-            after.everything().await;
+            after.run_until_idle().await;
             assert!(after.flushes.is_empty(), "a FLUSH hangs");
         }
         after.check().await;
     }
-    pair.everything().await;
+    pair.run_until_idle().await;
     assert!(pair.history.values().flatten().all(|write| write.answered) && pair.flushes.is_empty(), "nothing hangs");
-    assert!(pair.copies.iter().all(|copy| copy.worker.store.stats().checkpoints > 0), "the journals were carried over");
-    assert!(kind != Kind::Layers || pair.merged > 0, "no copy has merged anything");
+    assert!(
+        pair.replicas.iter().all(|replica| replica.worker.store.stats().checkpoints > 0),
+        "the journals were carried over"
+    );
+    assert!(kind != Scenario::Layers || pair.merged > 0, "no copy has merged anything");
 }
 
-fn run(seed: u64, kind: Kind, plant: Option<Plant>) {
+fn run(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(tokio::task::LocalSet::new().run_until(live(seed, kind, plant)));
+    runtime.block_on(tokio::task::LocalSet::new().run_until(run_scenario(seed, kind, fault)));
 }
 
 #[test]
-fn power_cut_at_both_copies_loses_nothing_answered_and_leaves_them_equal() {
+fn power_loss_at_both_replicas_loses_no_acknowledged_write_and_leaves_them_equal() {
     let given = pflex_proto::testing::seed_from_env();
     for seed in given.map_or(vec![1, rand::random()], |seed| vec![seed]) {
         println!("PFLEX_SEED={seed}");
-        run(seed, Kind::Sync, None);
-        run(seed, Kind::Writeback, None);
-        run(seed, Kind::Layers, None);
+        run(seed, Scenario::Sync, None);
+        run(seed, Scenario::Writeback, None);
+        run(seed, Scenario::Layers, None);
     }
     // With this seed no merge happens by chance.
-    run(14_268_808_555_332_269_055, Kind::Layers, None);
+    run(14_268_808_555_332_269_055, Scenario::Layers, None);
     // With this seed a snapshot is taken while writes wait for a reservation, and zeros overwrite them.
-    run(13_140_256_218_999_812_031, Kind::Layers, None);
+    run(13_140_256_218_999_812_031, Scenario::Layers, None);
 }
 
 #[test]
-fn lying_disks_and_altered_copies_are_noticed() {
-    for (kind, plant) in [
-        (Kind::Sync, Plant::Lie(Lie::WriteDurable)),
-        (Kind::Sync, Plant::Lie(Lie::Sync)),
-        (Kind::Sync, Plant::Altered),
-        (Kind::Writeback, Plant::Lie(Lie::WriteDurable)),
-        (Kind::Writeback, Plant::NoFlush),
-        (Kind::Layers, Plant::Lie(Lie::WriteDurable)),
-        (Kind::Layers, Plant::Altered),
+fn lying_disks_and_altered_writes_are_detected() {
+    for (kind, fault) in [
+        (Scenario::Sync, InjectedFault::Lie(DurabilityBug::WriteDurable)),
+        (Scenario::Sync, InjectedFault::Lie(DurabilityBug::Sync)),
+        (Scenario::Sync, InjectedFault::Altered),
+        (Scenario::Writeback, InjectedFault::Lie(DurabilityBug::WriteDurable)),
+        (Scenario::Writeback, InjectedFault::NoFlush),
+        (Scenario::Layers, InjectedFault::Lie(DurabilityBug::WriteDurable)),
+        (Scenario::Layers, InjectedFault::Altered),
     ] {
-        let noticed = (1..=4).any(|seed| std::panic::catch_unwind(|| run(seed, kind, Some(plant))).is_err());
-        assert!(noticed, "{plant:?} goes unnoticed in a life of {kind:?}");
+        let noticed = (1..=4).any(|seed| std::panic::catch_unwind(|| run(seed, kind, Some(fault))).is_err());
+        assert!(noticed, "{fault:?} goes unnoticed in a life of {kind:?}");
     }
 }

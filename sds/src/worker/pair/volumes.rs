@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Maximum number of volumes; more would fill the disks.
-const MOST: usize = 4;
+const MAX_VOLUMES: usize = 4;
 
 #[derive(Clone, Copy, PartialEq)]
 struct Volume {
@@ -52,9 +52,9 @@ impl Volumes {
         let which = random.random_range(0..self.all.len());
         let Volume { head, frozen } = self.all[which];
         match random.random_range(0..3) {
-            0 if self.all.len() < MOST && !frozen => self.snapshot(which),
-            1 if self.all.len() < MOST && frozen => {
-                self.all.push(Volume { head: self.tree.grow(head).expect("there is room"), frozen: false });
+            0 if self.all.len() < MAX_VOLUMES && !frozen => self.snapshot(which),
+            1 if self.all.len() < MAX_VOLUMES && frozen => {
+                self.all.push(Volume { head: self.tree.add_layer(head).expect("there is room"), frozen: false });
             }
             // At least one writable volume must remain.
             2 if self.all.iter().any(|other| !other.frozen && other.head != head) => {
@@ -66,20 +66,20 @@ impl Volumes {
     }
 
     fn settle(&mut self) {
-        self.tree.settle(&self.all.iter().map(|volume| volume.head).collect::<BTreeSet<_>>());
+        self.tree.retire_unused(&self.all.iter().map(|volume| volume.head).collect::<BTreeSet<_>>());
     }
 
-    pub(super) fn told(&self) -> Event<Payload> {
+    pub(super) fn trees_event(&self) -> Event<Payload> {
         Event::Trees(Arc::new([(VtreeId(9), Arc::new(self.tree.clone()))].into()))
     }
 
     fn snapshot(&mut self, of: usize) {
         let head = self.all[of].head;
-        self.all[of].head = self.tree.grow(head).expect("there is room");
+        self.all[of].head = self.tree.add_layer(head).expect("there is room");
         self.all.push(Volume { head, frozen: true });
     }
 
-    pub(super) fn some_head(&self, random: &mut ChaCha8Rng) -> LayerId {
+    pub(super) fn random_head(&self, random: &mut ChaCha8Rng) -> LayerId {
         let writable: Vec<_> = self.all.iter().filter(|volume| !volume.frozen).collect();
         writable.choose(random).expect("one that can be written stays").head
     }
@@ -95,43 +95,43 @@ impl Pair {
     pub(super) fn first_snapshot(&mut self) {
         if let Some(volumes) = &mut self.volumes {
             volumes.snapshot(0);
-            self.tell_trees();
+            self.send_trees();
         }
     }
 
     pub(super) fn change_volumes(&mut self) {
         if let Some(volumes) = &mut self.volumes {
             volumes.change(&mut self.random);
-            self.call_back();
-            self.tell_trees();
+            self.recall_writes();
+            self.send_trees();
         }
     }
 
     /// Recalls unordered writes so that they never land in a snapshot (L6), as the data thread's gate does.
-    fn call_back(&mut self) {
+    fn recall_writes(&mut self) {
         let Some(volumes) = &self.volumes else { return };
         let is_closed = |layer| volumes.all.contains(&Volume { head: layer, frozen: true });
-        for (place, writes) in &self.history {
-            let of = pg(place.index.0);
+        for (stack, writes) in &self.history {
+            let of = pg(stack.index.0);
             let late = writes.iter().filter(|write| !write.ordered && is_closed(write.layer));
-            let leader = self.leader(of);
-            self.copies[leader].worker.pgs.extend(late.map(|write| (of, Event::Cancel { request: write.request })));
+            let primary = self.primary(of);
+            self.replicas[primary].worker.pgs.extend(late.map(|write| (of, Event::Cancel { request: write.request })));
         }
     }
 
     /// Gives the tree to both replicas at once; `replication::sim` tests replicas with different trees.
-    fn tell_trees(&mut self) {
-        for copy in &mut self.copies {
-            let told = self.volumes.as_ref().map(Volumes::told);
-            copy.worker.pgs.extend(told.into_iter().flat_map(|told| [pg(0), pg(1)].map(|of| (of, told.clone()))));
+    fn send_trees(&mut self) {
+        for replica in &mut self.replicas {
+            let told = self.volumes.as_ref().map(Volumes::trees_event);
+            replica.worker.pgs.extend(told.into_iter().flat_map(|told| [pg(0), pg(1)].map(|of| (of, told.clone()))));
         }
         (0..2).for_each(|at| _ = self.pump(at));
     }
 
     /// Moves a write to its ordered position in the history. Writes that need a reservation are not ordered in arrival
     /// order.
-    pub(super) fn ordered(&mut self, place: ChunkId, request: RequestId) {
-        let writes = self.history.get_mut(&place).expect("a chunk of the test");
+    pub(super) fn on_ordered(&mut self, stack: ChunkId, request: RequestId) {
+        let writes = self.history.get_mut(&stack).expect("a chunk of the test");
         let Some(at) = writes.iter().rposition(|write| write.request == request) else { return };
         writes[at].ordered = true;
         let to = writes[..at].iter().rposition(|write| write.ordered).map_or(0, |last| last + 1);
@@ -143,7 +143,7 @@ impl Pair {
     pub(super) async fn force_merge(&mut self) {
         let Some(volumes) = &mut self.volumes else { return };
         // Writes pick a random writable volume, so keep only one.
-        let head = volumes.some_head(&mut self.random);
+        let head = volumes.random_head(&mut self.random);
         volumes.all.retain(|volume| volume.frozen || volume.head == head);
         volumes.settle();
         self.write_first_block(1).await;
@@ -156,17 +156,17 @@ impl Pair {
     }
 
     async fn write_first_block(&mut self, tag: u32) {
-        self.tell_trees();
+        self.send_trees();
         self.write(0, BlockRange::new(0, 1).expect("inside"), tag);
-        self.everything().await;
+        self.run_until_idle().await;
     }
 
     /// Merges the layers that count as one in some chunk stacks of replica `at`.
     pub(super) fn merge(&mut self, at: usize) {
         let Some(volumes) = &self.volumes else { return };
-        let Worker { store, pgs, .. } = &mut self.copies[at].worker;
+        let Worker { store, pgs, .. } = &mut self.replicas[at].worker;
         let before = store.stats().pending_changes;
-        let stays = |of: PgId, place| pgs.get(&of).is_some_and(|slot| !slot.core.may_merge(place));
+        let stays = |of: PgId, stack| pgs.get(&of).is_some_and(|replica| !replica.core.may_merge(stack));
         store.merge_some(|_| Some(&volumes.tree), stays, None, CHUNKS as usize).expect("the disk is sound");
         self.merged += store.stats().pending_changes - before;
     }
@@ -179,7 +179,7 @@ impl Layers {
         layer[first..first + count].fill(Some(write.tag));
     }
 
-    pub(super) fn seen(&self, view: &View, index: ChunkIndex) -> Vec<u32> {
+    pub(super) fn visible_tags(&self, view: &View, index: ChunkIndex) -> Vec<u32> {
         let mut tags = vec![0; 256];
         for (layer, blocks) in &self.0 {
             let end = usize::from(view.blocks(*layer, index));

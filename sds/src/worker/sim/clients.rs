@@ -18,15 +18,15 @@ use pflex_proto::{
 };
 use rand::{RngExt, seq::IteratorRandom};
 
-use super::{Checked, STEPS, SentFrame, World, leader::Volume, nodes::NODES};
+use super::{CheckResult, STEPS, SentFrame, World, leader::Volume, nodes::NODES};
 use crate::{
-    admission::{Authority, ConnectionId, Intent, test_authority},
+    admission::{Authorization, ConnectionId, IoIntent, test_authority},
     payload::Payload,
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
     worker::{
-        gate::Admitted,
-        pending::{Asks, Pending},
+        gate::AdmittedRequest,
+        pending::{PendingRequest, RequestKind},
         spans::RequestSpan,
         worker::Worker,
     },
@@ -115,7 +115,7 @@ impl Clients {
 
     /// Checks snapshot consistency: the snapshot has every write acknowledged before the command, or before an included
     /// write was issued.
-    pub(super) fn check_cut(&mut self, closed: &BTreeMap<VolumeId, Content>) -> Checked {
+    pub(super) fn check_snapshot(&mut self, closed: &BTreeMap<VolumeId, Content>) -> CheckResult {
         let (mut last_in, mut first_out) = (0, u64::MAX);
         for ((volume, content), cell) in closed.iter().flat_map(|volume| (0..CELLS).map(move |cell| (volume, cell))) {
             let mut all = self.history(*volume, cell).clone();
@@ -140,7 +140,7 @@ impl Clients {
 
     /// Replaces a volume's content from byte `from` on, for a restore or shrink. Fails unless `closed` has every
     /// acknowledged write.
-    pub(super) fn replace(&mut self, volume: VolumeId, from: u64, closed: Content, new: Content) -> Checked {
+    pub(super) fn replace(&mut self, volume: VolumeId, from: u64, closed: Content, new: Content) -> CheckResult {
         for cell in (0..CELLS).filter(|cell| offset_of(*cell) >= from) {
             let had = self.content(volume)[cell];
             match self.open_at(volume, cell) {
@@ -179,7 +179,7 @@ impl World {
             5 => (self.clients.content(*id)[cell] != 0).then_some(0),
             _ => None,
         };
-        self.clients.begin(*id, cell, write.filter(|_| volume.of.is_none()), self.step + 1);
+        self.clients.begin(*id, cell, write.filter(|_| volume.origin.is_none()), self.step + 1);
     }
 
     pub(super) fn read_everything(&mut self) {
@@ -217,7 +217,7 @@ impl World {
         }
     }
 
-    pub(super) fn hear_answer(&mut self, frame: &SentFrame) -> Checked {
+    pub(super) fn on_reply(&mut self, frame: &SentFrame) -> CheckResult {
         let Some(operation) = self.clients.operations.remove(&frame.request_id) else { return Ok(()) };
         let Operation { volume, cell, value, issued, .. } = operation;
         match frame.kind {
@@ -247,17 +247,17 @@ impl World {
     /// Returns a cell's chunk stack and block, and the nodes that store it.
     fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, [usize; 2]) {
         let (index, offset) = locate(ByteOffset(offset_of(cell)));
-        let group = pg_of(volume.tree, index, self.leader.groups.len() as u32);
-        let place = ChunkId { vtree: volume.tree, layer: LayerId(0), index };
-        (place, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.groups[group.0 as usize].1)
+        let group = pg_of(volume.tree, index, self.leader.pgs.len() as u32);
+        let stack = ChunkId { vtree: volume.tree, layer: LayerId(0), index };
+        (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.pgs[group.0 as usize].1)
     }
 
     /// Reads a volume's content from the stores. Fails if the two replicas differ (L7).
     pub(super) fn stored(&mut self, volume: Volume) -> Result<Content, String> {
         let (view, mut content) = (self.view_of(volume), [0; CELLS]);
         for (cell, value) in content.iter_mut().enumerate() {
-            let (place, block, nodes) = self.locate(volume, cell);
-            let reads = nodes.map(|node| self.nodes.all[node].worker.store.read_through(&view, place, block));
+            let (stack, block, nodes) = self.locate(volume, cell);
+            let reads = nodes.map(|node| self.nodes.all[node].worker.store.read_through(&view, stack, block));
             let [one, other] = reads.map(|read| value_of(&read.now_or_never().unwrap().unwrap().data));
             if one != other {
                 return Err(format!("the copies of block {cell} of {volume:?} have {one} and {other}"));
@@ -269,7 +269,7 @@ impl World {
 
     /// Returns whether all merging is finished and each volume's usage accounting matches the model.
     pub(super) fn is_merged_and_counted(&self) -> bool {
-        let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.env.counters.census.borrow()).collect();
+        let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.env.counters.usage.borrow()).collect();
         let is_right = |id: &VolumeId| {
             let written = self.clients.content(*id).iter().filter(|value| **value != 0).count();
             counts.iter().filter_map(|count| count.volumes.get(&id.0)).sum::<u64>() == written as u64
@@ -281,7 +281,7 @@ impl World {
 
     /// Checks that both replicas have the model's content, and that diffs between volumes of a tree list the right
     /// blocks.
-    pub(super) fn check_stores(&mut self) -> Checked {
+    pub(super) fn check_stores(&mut self) -> CheckResult {
         for (id, volume) in self.leader.volumes.clone() {
             let (stored, content) = (self.stored(volume)?, self.clients.content(id));
             if stored != content {
@@ -289,10 +289,10 @@ impl World {
             }
             let relatives = self.leader.volumes.iter().filter(|(_, other)| other.tree == volume.tree);
             for ((other, base), cell) in relatives.flat_map(|other| (0..CELLS).map(move |cell| (other, cell))) {
-                let (place, block, nodes) = self.locate(volume, cell);
-                let place = self.nodes.all[nodes[0]].worker.store.place(place);
+                let (stack, block, nodes) = self.locate(volume, cell);
+                let stack = self.nodes.all[nodes[0]].worker.store.stack(stack);
                 let differences =
-                    place.map_or(0, |place| place.differences(&self.view_of(volume), &self.view_of(*base))[0]);
+                    stack.map_or(0, |stack| stack.differences(&self.view_of(volume), &self.view_of(*base))[0]);
                 let (is_listed, differs) =
                     (differences >> block.first() & 1 == 1, content[cell] != self.clients.content(*other)[cell]);
                 // A volume move may rewrite the first block of a chunk.
@@ -319,23 +319,24 @@ fn admit(
     operation: &Operation,
 ) -> Option<()> {
     let token = Token { sdc: SDC, volume: io.volume, expires: LogTime(u64::MAX), ..test_authority().token().clone() };
-    let (cluster, process, now) = (token.cluster, token.process, worker.env.surroundings());
-    let authority = Authority::new(token, cluster, SDC, process, io.volume, now).ok()?;
-    let (intent, asks) = if operation.writes { (Intent::Write, Asks::Write) } else { (Intent::Read, Asks::Read) };
-    authority.allows(&io, intent, now).ok()?;
+    let (cluster, process, now) = (token.cluster, token.process, worker.env.auth_context());
+    let authorization = Authorization::new(token, cluster, SDC, process, io.volume, now).ok()?;
+    let (intent, kind) =
+        if operation.writes { (IoIntent::Write, RequestKind::Write) } else { (IoIntent::Read, RequestKind::Read) };
+    authorization.check_io(&io, intent, now).ok()?;
     let extent = Extent { offset: io.offset, length: io.length };
-    let request = worker.requests.add(Pending {
+    let request = worker.requests.add(PendingRequest {
         connection: CLIENT,
-        frame_request: id.0,
+        frame_request_id: id.0,
         sdc: SDC,
         volume: io.volume,
         pg: io.pg,
         extent,
-        asks,
-        since: MonotonicTime::now(),
-        creates: None,
-        authority: Some(authority),
-        called_back: false,
+        kind,
+        admitted_at: MonotonicTime::now(),
+        reserved_chunk: None,
+        authorization: Some(authorization),
+        recalled: false,
         span: RequestSpan::default(),
     });
     let data = || Payload::computed(operation.value.to_le_bytes().repeat(BLOCK_SIZE as usize / 8).into());
@@ -356,7 +357,7 @@ fn admit(
         trace: None,
     });
     let (_, requests, mut cx) = worker.client_io();
-    requests.submit(&mut cx, request, Admitted { io, write });
-    worker.settle();
+    requests.submit(&mut cx, request, AdmittedRequest { io, write });
+    worker.finish_iteration();
     Some(())
 }

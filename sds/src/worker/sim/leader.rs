@@ -16,7 +16,7 @@ use rand::{RngExt, seq::IteratorRandom};
 use tokio::sync::mpsc;
 
 use super::{
-    Bug, Checked, Focus, STEPS, World,
+    Bug, CheckResult, Focus, STEPS, World,
     clients::{CELLS, SIZE, offset_of},
     nodes::{NODES, Nodes},
 };
@@ -32,14 +32,14 @@ pub(super) struct Volume {
     pub(super) head: LayerId,
     pub(super) size: u64,
     /// The origin volume, if this is a frozen snapshot.
-    pub(super) of: Option<VolumeId>,
+    pub(super) origin: Option<VolumeId>,
 }
 
 /// A PG: its epoch, and its nodes with the primary first.
-pub(super) type Group = (u64, [usize; 2]);
+pub(super) type PgModel = (u64, [usize; 2]);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Purpose {
+enum BarrierPurpose {
     Snapshots,
     Restore(VolumeId),
     Shrink { size: u64, must_be_empty: bool },
@@ -47,15 +47,15 @@ enum Purpose {
 }
 
 #[derive(Debug)]
-struct Cut {
-    purpose: Purpose,
+struct Barrier {
+    purpose: BarrierPurpose,
     /// The revision at which the attempt began, which is also its id.
     since: u64,
     /// The layer that the attempt closes in each volume.
     from: BTreeMap<VolumeId, LayerId>,
     void: bool,
     failed: bool,
-    leads: BTreeSet<usize>,
+    primaries: BTreeSet<usize>,
     step: CutStep,
     answers: BTreeSet<(CutStep, usize)>,
 }
@@ -64,17 +64,17 @@ struct Cut {
 pub(super) struct Leader {
     pub(super) map: Arc<ClusterMap>,
     pub(super) writeback: bool,
-    pub(super) groups: Vec<Group>,
+    pub(super) pgs: Vec<PgModel>,
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
     pub(super) trees: BTreeMap<VtreeId, Tree>,
     pub(super) inbox: (mpsc::Sender<LayersReport>, mpsc::Receiver<LayersReport>),
     pub(super) finished: Vec<&'static str>,
     last_id: u64,
-    cut: Option<Cut>,
+    barrier: Option<Barrier>,
     moving: Option<(VtreeId, Move)>,
 }
 
-impl Purpose {
+impl BarrierPurpose {
     fn holds_from(self) -> Option<u64> {
         match self {
             Self::Snapshots | Self::Round { last: false } => None,
@@ -87,28 +87,28 @@ impl Purpose {
 impl Leader {
     /// Creates a leader with two volumes that have no layers.
     pub(super) fn new(writeback: bool) -> Self {
-        let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, of: None });
+        let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, origin: None });
         Self {
             map: Arc::default(),
             writeback,
-            groups: (0..4).map(|index| (1, [index % NODES, (index + 1) % NODES])).collect(),
+            pgs: (0..4).map(|index| (1, [index % NODES, (index + 1) % NODES])).collect(),
             volumes: [1, 2].map(volume).into(),
             trees: BTreeMap::new(),
             inbox: mpsc::channel(1024),
             finished: Vec::new(),
             last_id: 2,
-            cut: None,
+            barrier: None,
             moving: None,
         }
     }
 
     pub(super) const fn is_idle(&self) -> bool {
-        self.cut.is_none() && self.moving.is_none()
+        self.barrier.is_none() && self.moving.is_none()
     }
 
     /// Returns whether an attempt that can still succeed has ordered its gates to close.
     pub(super) fn has_closed(&self) -> bool {
-        self.cut.as_ref().is_some_and(|cut| !cut.void && cut.step != CutStep::Prepare)
+        self.barrier.as_ref().is_some_and(|barrier| !barrier.void && barrier.step != CutStep::Prepare)
     }
 
     fn add(&mut self, volume: Volume) -> VolumeId {
@@ -118,10 +118,10 @@ impl Leader {
     }
 
     fn grow(&mut self, on: Volume) -> LayerId {
-        self.trees.entry(on.tree).or_default().grow(on.head).unwrap()
+        self.trees.entry(on.tree).or_default().add_layer(on.head).unwrap()
     }
 
-    fn begin_attempt(&mut self, purpose: Purpose, volumes: Vec<VolumeId>) {
+    fn begin_attempt(&mut self, purpose: BarrierPurpose, volumes: Vec<VolumeId>) {
         let mut from = BTreeMap::new();
         for id in volumes {
             let volume = self.volumes[&id];
@@ -129,9 +129,9 @@ impl Leader {
             from.insert(id, volume.head);
             self.volumes.insert(id, Volume { head, ..volume });
         }
-        let (since, leads) = (self.map.revision.0 + 1, self.groups.iter().map(|(_, nodes)| nodes[0]).collect());
+        let (since, primaries) = (self.map.revision.0 + 1, self.pgs.iter().map(|(_, nodes)| nodes[0]).collect());
         let (step, answers) = (CutStep::Prepare, BTreeSet::new());
-        self.cut = Some(Cut { purpose, since, from, void: false, failed: false, leads, step, answers });
+        self.barrier = Some(Barrier { purpose, since, from, void: false, failed: false, primaries, step, answers });
     }
 
     /// Releases the layers that no volume, barrier or move uses.
@@ -140,10 +140,10 @@ impl Leader {
             let mut had = BTreeSet::new();
             for (volume, row) in self.volumes.iter().filter(|(_, row)| row.tree == *id) {
                 had.insert(row.head);
-                had.extend(self.cut.iter().filter_map(|cut| cut.from.get(volume)));
+                had.extend(self.barrier.iter().filter_map(|barrier| barrier.from.get(volume)));
             }
             had.extend(self.moving.iter().filter(|(from, _)| from == id).flat_map(|(_, moving)| &moving.closed));
-            tree.settle(&had);
+            tree.retire_unused(&had);
             !had.is_empty()
         });
     }
@@ -162,7 +162,7 @@ impl Leader {
             pool_id: POOL.0,
             ..Default::default()
         };
-        let group = |(index, (epoch, copies)): (u32, &Group)| pb::Pg {
+        let group = |(index, (epoch, copies)): (u32, &PgModel)| pb::Pg {
             id: Some(pb::PgId { pool_id: POOL.0, index }),
             epoch: *epoch,
             primary_device_id: nodes.member(copies[0]).device.0,
@@ -176,7 +176,7 @@ impl Leader {
             ..tree.to_message(*id, POOL, Revision(revision))
         };
         let write_policy = if self.writeback { pb::WritePolicy::Writeback } else { pb::WritePolicy::Sync }.into();
-        let pg_count = self.groups.len() as u32;
+        let pg_count = self.pgs.len() as u32;
         let full = pb::ClusterMap {
             cluster_id: CLUSTER.as_bytes().to_vec(),
             revision,
@@ -191,7 +191,7 @@ impl Leader {
             }],
             sds: members().map(|member| pb::Sds { id: member.sds_id, alive: true, ..Default::default() }).collect(),
             devices: members().map(device).collect(),
-            pgs: (0..).zip(&self.groups).map(group).collect(),
+            pgs: (0..).zip(&self.pgs).map(group).collect(),
             volumes: self.volumes.iter().map(|(id, volume)| self.message(*id, volume, bug)).collect(),
             trees: self.trees.iter().map(tree).collect(),
             last_volume_id: Some(self.last_id),
@@ -201,14 +201,15 @@ impl Leader {
     }
 
     fn message(&self, id: VolumeId, volume: &Volume, bug: Option<Bug>) -> pb::Volume {
-        let cut = self.cut.as_ref().filter(|cut| cut.from.contains_key(&id)).map(|cut| pb::OpenCut {
-            id: cut.since,
-            attempt: if cut.void && bug == Some(Bug::HeadFalls) { 2 } else { 1 },
-            from_layer_id: cut.from[&id].0,
-            void: cut.void && bug != Some(Bug::HeadFalls),
-            hold_from_byte: cut.purpose.holds_from().filter(|_| bug != Some(Bug::NoHold)),
-            must_be_empty: matches!(cut.purpose, Purpose::Shrink { must_be_empty: true, .. }),
-        });
+        let barrier =
+            self.barrier.as_ref().filter(|barrier| barrier.from.contains_key(&id)).map(|barrier| pb::OpenCut {
+                id: barrier.since,
+                attempt: if barrier.void && bug == Some(Bug::HeadMovesBack) { 2 } else { 1 },
+                from_layer_id: barrier.from[&id].0,
+                void: barrier.void && bug != Some(Bug::HeadMovesBack),
+                hold_from_byte: barrier.purpose.holds_from().filter(|_| bug != Some(Bug::NoHold)),
+                must_be_empty: matches!(barrier.purpose, BarrierPurpose::Shrink { must_be_empty: true, .. }),
+            });
         pb::Volume {
             id: id.0,
             pool_id: POOL.0,
@@ -216,9 +217,9 @@ impl Leader {
             vtree_id: volume.tree.0,
             epoch: 1,
             head_layer_id: Some(volume.head.0),
-            frozen: volume.of.is_some(),
+            frozen: volume.origin.is_some(),
             mappings: vec![pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), ..Default::default() }],
-            cut,
+            cut: barrier,
             ..Default::default()
         }
     }
@@ -232,41 +233,41 @@ impl World {
         let (leader, random) = (&mut self.leader, &mut self.random);
         let (id, volume) = leader.volumes.iter().map(|(id, volume)| (*id, *volume)).choose(random).unwrap();
         let writable: Vec<VolumeId> =
-            leader.volumes.iter().filter(|(_, row)| row.of.is_none()).map(|(id, _)| *id).collect();
+            leader.volumes.iter().filter(|(_, row)| row.origin.is_none()).map(|(id, _)| *id).collect();
         let relative =
             writable.iter().copied().filter(|other| leader.volumes[other].tree == volume.tree).choose(random);
         let has_room = leader.volumes.len() < MAX_VOLUMES;
         self.clients.begin_command();
-        let draw = match (self.focus, volume.of, random.random_range(0..16)) {
+        let draw = match (self.focus, volume.origin, random.random_range(0..16)) {
             (Focus::LateOrders | Focus::Failovers, None, 5..) => 0,
             (Focus::Reshaping, None, 10..) => 5,
             (Focus::Reshaping, Some(_), 10..) if has_room => 2,
             (Focus::Moves, None, 7..) => 6,
             (_, _, draw) => draw % 10,
         };
-        match (volume.of, draw, relative) {
-            (None, 0..5, _) if has_room => leader.begin_attempt(Purpose::Snapshots, writable),
+        match (volume.origin, draw, relative) {
+            (None, 0..5, _) if has_room => leader.begin_attempt(BarrierPurpose::Snapshots, writable),
             (None, 5..=8, _) if volume.size < SIZE => _ = leader.volumes.insert(id, Volume { size: SIZE, ..volume }),
             (None, 5, _) => {
                 let size = offset_of(random.random_range(1..CELLS));
-                leader.begin_attempt(Purpose::Shrink { size, must_be_empty: random.random() }, vec![id]);
+                leader.begin_attempt(BarrierPurpose::Shrink { size, must_be_empty: random.random() }, vec![id]);
             }
             (None, 6, _) => {
-                let snapshots = leader.volumes.iter().filter(|(_, row)| row.of == Some(id));
+                let snapshots = leader.volumes.iter().filter(|(_, row)| row.origin == Some(id));
                 let (snapshots, closed): (Vec<VolumeId>, _) = snapshots.map(|(id, row)| (*id, row.head)).unzip();
                 leader.last_id += 1;
                 let (to_tree, volumes) = (VtreeId(leader.last_id), [vec![id], snapshots].concat());
                 let moving =
                     Move { to_tree, to_pool: POOL, volumes, round: 0, closed, copying: BTreeSet::new(), last: false };
                 leader.moving = Some((volume.tree, moving));
-                leader.begin_attempt(Purpose::Round { last: false }, vec![id]);
+                leader.begin_attempt(BarrierPurpose::Round { last: false }, vec![id]);
             }
             (Some(_), 0..2, _) if writable.len() < MAX_WRITABLE => {
                 let head = leader.grow(volume);
-                self.clients.add(leader.add(Volume { head, of: None, ..volume }), self.clients.content(id));
+                self.clients.add(leader.add(Volume { head, origin: None, ..volume }), self.clients.content(id));
                 leader.finished.push("clone");
             }
-            (Some(_), 2, Some(relative)) => leader.begin_attempt(Purpose::Restore(id), vec![relative]),
+            (Some(_), 2, Some(relative)) => leader.begin_attempt(BarrierPurpose::Restore(id), vec![relative]),
             (Some(_), 3.., _) | (None, 9, _) if writable != [id] => {
                 leader.volumes.remove(&id);
                 self.clients.remove(id);
@@ -277,38 +278,38 @@ impl World {
         self.publish();
     }
 
-    pub(super) fn lead(&mut self) -> Checked {
-        let Some(cut) = &mut self.leader.cut else {
-            self.lead_move();
+    pub(super) fn step_leader(&mut self) -> CheckResult {
+        let Some(barrier) = &mut self.leader.barrier else {
+            self.step_move();
             return Ok(());
         };
         while let Ok(LayersReport { report: Some(Report::Cut(answer)) }) = self.leader.inbox.1.try_recv() {
-            if answer.cut_id != cut.since {
+            if answer.cut_id != barrier.since {
                 continue;
             }
             if answer.data_at_byte.is_some() {
-                self.leader.cut = None;
+                self.leader.barrier = None;
                 self.leader.finished.push("refused shrink");
                 self.publish();
                 return Ok(());
             }
-            cut.failed |=
+            barrier.failed |=
                 answer.step() == CutStep::Open && !answer.unbroken && self.bug != Some(Bug::ExpiredGateCounts);
-            cut.answers.insert((answer.step(), answer.device.unwrap().device_id as usize - 1));
+            barrier.answers.insert((answer.step(), answer.device.unwrap().device_id as usize - 1));
         }
-        if cut.void || cut.failed {
+        if barrier.void || barrier.failed {
             if self.random.random_ratio(1, 60) {
-                let (purpose, volumes) = (cut.purpose, cut.from.keys().copied().collect());
+                let (purpose, volumes) = (barrier.purpose, barrier.from.keys().copied().collect());
                 self.leader.begin_attempt(purpose, volumes);
                 self.publish();
             }
             return Ok(());
         }
         let prepared: BTreeSet<usize> = (0..NODES)
-            .filter(|node| self.nodes.all[*node].worker.env.counters.in_force.borrow().0 >= cut.since)
+            .filter(|node| self.nodes.all[*node].worker.env.counters.in_force.borrow().0 >= barrier.since)
             .collect();
-        let all_said = |step| cut.leads.iter().all(|node| cut.answers.contains(&(step, *node)));
-        cut.step = match cut.step {
+        let all_said = |step| barrier.primaries.iter().all(|node| barrier.answers.contains(&(step, *node)));
+        barrier.step = match barrier.step {
             CutStep::Prepare if prepared.len() + usize::from(self.bug == Some(Bug::NoPrepare)) >= NODES => {
                 CutStep::Close
             }
@@ -316,44 +317,44 @@ impl World {
             CutStep::Open
                 if all_said(CutStep::Open) && (all_said(CutStep::Settle) || self.bug == Some(Bug::NoSettle)) =>
             {
-                return self.end_cut();
+                return self.end_barrier();
             }
             _ => return Ok(()),
         };
-        cut.leads.retain(|node| prepared.contains(node));
-        if self.focus == Focus::LateOrders && self.step < STEPS && cut.step == CutStep::Close {
+        barrier.primaries.retain(|node| prepared.contains(node));
+        if self.focus == Focus::LateOrders && self.step < STEPS && barrier.step == CutStep::Close {
             self.nodes.all[self.random.random_range(0..NODES)].orders_from =
                 self.step + self.random.random_range(0..250);
         }
-        let order = CutOrder { cut_id: cut.since, attempt: 1, step: cut.step.into(), ..Default::default() };
-        cut.leads.iter().for_each(|node| self.nodes.all[*node].orders.push(order.clone()));
+        let order = CutOrder { cut_id: barrier.since, attempt: 1, step: barrier.step.into(), ..Default::default() };
+        barrier.primaries.iter().for_each(|node| self.nodes.all[*node].orders.push(order.clone()));
         Ok(())
     }
 
-    fn end_cut(&mut self) -> Checked {
-        let Cut { purpose, from, .. } = self.leader.cut.take().unwrap();
+    fn end_barrier(&mut self) -> CheckResult {
+        let Barrier { purpose, from, .. } = self.leader.barrier.take().unwrap();
         let mut closed = BTreeMap::new();
         for (id, layer) in &from {
             closed.insert(*id, self.stored(Volume { head: *layer, ..self.leader.volumes[id] })?);
         }
-        if !matches!(purpose, Purpose::Shrink { .. }) {
-            self.clients.check_cut(&closed)?;
+        if !matches!(purpose, BarrierPurpose::Shrink { .. }) {
+            self.clients.check_snapshot(&closed)?;
         }
         let leader = &mut self.leader;
         for (id, content) in closed {
             let volume = leader.volumes[&id];
-            if matches!(purpose, Purpose::Snapshots | Purpose::Restore(_)) {
-                self.clients.add(leader.add(Volume { head: from[&id], of: Some(id), ..volume }), content);
+            if matches!(purpose, BarrierPurpose::Snapshots | BarrierPurpose::Restore(_)) {
+                self.clients.add(leader.add(Volume { head: from[&id], origin: Some(id), ..volume }), content);
             }
             match purpose {
-                Purpose::Snapshots => leader.finished.push("snapshot"),
-                Purpose::Restore(snapshot) => {
+                BarrierPurpose::Snapshots => leader.finished.push("snapshot"),
+                BarrierPurpose::Restore(snapshot) => {
                     let (size, head) = (leader.volumes[&snapshot].size, leader.grow(leader.volumes[&snapshot]));
                     leader.volumes.insert(id, Volume { head, size, ..volume });
                     self.clients.replace(id, 0, content, self.clients.content(snapshot))?;
                     leader.finished.push("restore");
                 }
-                Purpose::Shrink { size, must_be_empty } => {
+                BarrierPurpose::Shrink { size, must_be_empty } => {
                     if must_be_empty
                         && self.bug.is_none()
                         && (0..CELLS).any(|cell| offset_of(cell) >= size && content[cell] != 0)
@@ -365,7 +366,7 @@ impl World {
                     self.clients.replace(id, size, content, [0; CELLS])?;
                     leader.finished.push("shrink");
                 }
-                Purpose::Round { last } => {
+                BarrierPurpose::Round { last } => {
                     let (tree, moving) = leader.moving.as_mut().unwrap();
                     moving.next_round(&leader.trees[tree], [from[&id]].into(), last);
                 }
@@ -375,22 +376,21 @@ impl World {
         Ok(())
     }
 
-    fn lead_move(&mut self) {
+    fn step_move(&mut self) {
         let leader = &mut self.leader;
         let Some((tree, moving)) = &mut leader.moving else { return };
-        let present = (moving.to_tree.0, moving.round, leader.groups.len() as u32);
+        let present = (moving.to_tree.0, moving.round, leader.pgs.len() as u32);
         let reports = self.nodes.all.iter().flat_map(|node| node.worker.env.counters.layers.borrow().moves.clone());
         let reports = reports.filter(|report| (report.to_tree_id, report.round, report.pg_count) == present);
         let done: BTreeSet<u32> = reports.flat_map(|report| report.done_pgs).collect();
-        let is_copied =
-            done.len() == leader.groups.len() || (self.bug == Some(Bug::RoundEndsEarly) && !done.is_empty());
+        let is_copied = done.len() == leader.pgs.len() || (self.bug == Some(Bug::RoundEndsEarly) && !done.is_empty());
         match (is_copied, moving.last, self.random.random_range(0..2_000)) {
             (_, _, 0) => leader.moving = None,
             (false, true, 1..8) => moving.last = false,
             (false, ..) => return,
             (true, false, draw) => {
                 let volume = moving.volumes[0];
-                leader.begin_attempt(Purpose::Round { last: draw % 3 != 0 }, vec![volume]);
+                leader.begin_attempt(BarrierPurpose::Round { last: draw % 3 != 0 }, vec![volume]);
             }
             (true, true, _) => {
                 leader.trees.insert(moving.to_tree, leader.trees[tree].clone());
@@ -402,23 +402,23 @@ impl World {
         self.publish();
     }
 
-    pub(super) fn move_lead(&mut self, group: usize) {
-        let (epoch, nodes) = &mut self.leader.groups[group];
+    pub(super) fn move_primary(&mut self, group: usize) {
+        let (epoch, nodes) = &mut self.leader.pgs[group];
         *epoch += 1;
         nodes.reverse();
         self.primaries_changed();
     }
 
-    pub(super) fn double_groups(&mut self) {
-        if self.leader.groups.len() == 4 && self.step > STEPS / 2 {
-            self.leader.groups.iter_mut().for_each(|(epoch, _)| *epoch += 1);
-            self.leader.groups.extend_from_within(..);
+    pub(super) fn split_pgs(&mut self) {
+        if self.leader.pgs.len() == 4 && self.step > STEPS / 2 {
+            self.leader.pgs.iter_mut().for_each(|(epoch, _)| *epoch += 1);
+            self.leader.pgs.extend_from_within(..);
             self.primaries_changed();
         }
     }
 
     pub(super) fn after_restart(&mut self, node: usize) {
-        for (epoch, nodes) in &mut self.leader.groups {
+        for (epoch, nodes) in &mut self.leader.pgs {
             *epoch += 1;
             nodes.sort_by_key(|copy| *copy == node);
         }
@@ -431,11 +431,11 @@ impl World {
     }
 
     fn primaries_changed(&mut self) {
-        if let Some(cut) = &mut self.leader.cut {
-            cut.void = self.bug != Some(Bug::NeverVoid);
+        if let Some(barrier) = &mut self.leader.barrier {
+            barrier.void = self.bug != Some(Bug::NeverVoid);
             // With `Bug::NeverVoid`, the leader would wait forever for the old primaries and never hear from the new
             // ones.
-            cut.answers.extend(cut.leads.iter().map(|node| (CutStep::Settle, *node)));
+            barrier.answers.extend(barrier.primaries.iter().map(|node| (CutStep::Settle, *node)));
         }
         self.publish();
     }

@@ -53,9 +53,9 @@ enum Bug {
     /// L4: an attempt outlives a change of a primary.
     NeverVoid,
     /// L5: after a change of a primary, devices write the old layer again.
-    HeadFalls,
+    HeadMovesBack,
     /// L6: writes that wait in a core keep their layer.
-    NoCallBack,
+    NoRecall,
     /// L7: the barrier ends without waiting for the other replicas.
     NoSettle,
     /// L15: IO goes on during a restore or a shrink.
@@ -63,7 +63,7 @@ enum Bug {
     /// L16: a move's round ends as soon as one device has copied its part.
     RoundEndsEarly,
     /// L17: a move leaves operation ids behind.
-    OperationsStay,
+    OperationsNotMoved,
 }
 
 /// The kind of event that a seed favours. Uniform choices would seldom reach the schedules that break a rule.
@@ -83,7 +83,7 @@ impl Focus {
 }
 
 /// The result of a check by a client or of the stores; the error describes the violation.
-type Checked = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 struct World {
     random: ChaCha8Rng,
@@ -98,10 +98,10 @@ struct World {
 }
 
 impl World {
-    async fn live(&mut self) -> Checked {
+    async fn run_scenario(&mut self) -> CheckResult {
         self.leader.publish(&self.nodes, self.bug);
         while self.step < STEPS {
-            self.disturb();
+            self.inject_fault();
             self.advance().await?;
         }
         if self.bug.is_some() {
@@ -109,13 +109,13 @@ impl World {
             return Ok(());
         }
         self.slow = None;
-        self.calm_down(|world| world.leader.is_idle()).await?;
+        self.run_without_faults(|world| world.leader.is_idle()).await?;
         self.grow_all();
-        self.calm_down(|world| world.clients.is_idle()).await?;
+        self.run_without_faults(|world| world.clients.is_idle()).await?;
         self.read_everything();
-        self.calm_down(|world| world.clients.is_idle()).await?;
-        self.calm_down(Self::is_merged_and_counted).await?;
-        self.calm_down(Self::is_drained_and_confirmed).await?;
+        self.run_without_faults(|world| world.clients.is_idle()).await?;
+        self.run_without_faults(Self::is_merged_and_counted).await?;
+        self.run_without_faults(Self::is_drained_and_confirmed).await?;
         self.check_stores()
     }
 
@@ -127,44 +127,44 @@ impl World {
         })
     }
 
-    fn disturb(&mut self) {
+    fn inject_fault(&mut self) {
         match self.random.random_range(0..2_000) {
             0..800 => self.begin_io(),
             800..980 => self.begin_command(),
             980..1_010 => self.slow = Some(self.random.random_range(0..2 * NODES)).filter(|node| *node < NODES),
-            1_010..1_014 => self.move_some_lead(),
-            1_100..1_170 if self.focus == Focus::Failovers && self.leader.has_closed() => self.move_some_lead(),
-            1_020..1_030 => self.nodes.pass(Duration::from_millis(41)),
+            1_010..1_014 => self.move_random_primary(),
+            1_100..1_170 if self.focus == Focus::Failovers && self.leader.has_closed() => self.move_random_primary(),
+            1_020..1_030 => self.nodes.advance_time(Duration::from_millis(41)),
             1_030 if !self.leader.writeback => self.cut_power(),
-            1_031 => self.double_groups(),
+            1_031 => self.split_pgs(),
             _ => {}
         }
     }
 
-    fn move_some_lead(&mut self) {
-        let group = self.random.random_range(0..self.leader.groups.len());
-        self.move_lead(group);
+    fn move_random_primary(&mut self) {
+        let group = self.random.random_range(0..self.leader.pgs.len());
+        self.move_primary(group);
     }
 
     /// Runs one step: a random node does some of its work, then the clients and the leader react.
-    async fn advance(&mut self) -> Checked {
+    async fn advance(&mut self) -> CheckResult {
         self.step += 1;
-        self.nodes.pass(Duration::from_micros(200));
+        self.nodes.advance_time(Duration::from_micros(200));
         let node = self.random.random_range(0..NODES);
         if self.slow != Some(node) || self.random.random_ratio(1, 12) {
             self.run_node(node).await;
         }
         self.send_io();
         self.route_frames()?;
-        self.lead()
+        self.step_leader()
     }
 
-    async fn calm_down(&mut self, is_done: impl Fn(&Self) -> bool) -> Checked {
+    async fn run_without_faults(&mut self, is_done: impl Fn(&Self) -> bool) -> CheckResult {
         for _ in 0..CALM_STEPS {
             if is_done(self) {
                 return Ok(());
             }
-            self.nodes.pass(Duration::from_micros(500));
+            self.nodes.advance_time(Duration::from_micros(500));
             self.advance().await?;
         }
         Err(format!("it does not come to rest: {:?} {:?}", self.leader, self.clients))
@@ -188,13 +188,13 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
             clients: Clients::default(),
             slow: None,
         };
-        let lived = world.live().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
+        let lived = world.run_scenario().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
         lived.map(|()| world.leader.finished)
     })
 }
 
 #[test]
-fn volumes_agree_with_their_model_whatever_they_live_through() {
+fn volumes_match_their_model_under_all_faults() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     if let Some(seed) = pflex_proto::testing::seed_from_env() {
         run(seed, None).unwrap();
@@ -216,18 +216,18 @@ fn volumes_agree_with_their_model_whatever_they_live_through() {
 }
 
 #[test]
-fn each_planted_bug_is_found() {
+fn each_injected_bug_is_detected() {
     let bugs = [
         (Bug::NoGate, Focus::LateOrders),
         (Bug::NoPrepare, Focus::LateOrders),
         (Bug::ExpiredGateCounts, Focus::LateOrders),
         (Bug::NeverVoid, Focus::Failovers),
-        (Bug::HeadFalls, Focus::Failovers),
-        (Bug::NoCallBack, Focus::Nothing),
+        (Bug::HeadMovesBack, Focus::Failovers),
+        (Bug::NoRecall, Focus::Nothing),
         (Bug::NoSettle, Focus::Nothing),
         (Bug::NoHold, Focus::Reshaping),
         (Bug::RoundEndsEarly, Focus::Moves),
-        (Bug::OperationsStay, Focus::Moves),
+        (Bug::OperationsNotMoved, Focus::Moves),
     ];
     let is_missed = |(bug, focus): &(Bug, Focus)| {
         let found =

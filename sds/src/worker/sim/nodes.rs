@@ -18,7 +18,7 @@ use pflex_proto::{
 use rand::RngExt;
 use tokio::sync::mpsc;
 
-use super::{Bug, Checked, SentFrame, World, clients::CLIENT};
+use super::{Bug, CheckResult, SentFrame, World, clients::CLIENT};
 use crate::{
     admission::ConnectionId,
     device::MemoryDevice,
@@ -26,8 +26,8 @@ use crate::{
     replication::{Event, Message, RequestId, Time},
     store::{MemoryMeta, MetaError},
     worker::{
-        Report, known_trees::KnownTrees, memory::Memory, moves::target::on_copy, reads::Fetched, testing,
-        worker::Worker,
+        Report, known_trees::PersistedTrees, memory::PersistedConfigs, moves::target::on_copy, reads::ReadCompletion,
+        testing, worker::Worker,
     },
 };
 
@@ -37,8 +37,8 @@ pub(super) struct Node {
     pub(super) worker: Worker,
     device: Arc<MemoryDevice>,
     meta: Arc<MemoryMeta>,
-    fetched: mpsc::UnboundedReceiver<Fetched>,
-    remembered: mpsc::UnboundedReceiver<Result<(), MetaError>>,
+    fetched: mpsc::UnboundedReceiver<ReadCompletion>,
+    configs_persisted: mpsc::UnboundedReceiver<Result<(), MetaError>>,
     reports: mpsc::Receiver<Report>,
     /// In flight to this node. Replication messages arrive in order; leader orders and move frames in any order.
     messages: VecDeque<Message<Payload>>,
@@ -58,17 +58,17 @@ impl Node {
     fn open(index: usize, (device, meta): (Arc<MemoryDevice>, Arc<MemoryMeta>), now: Time, bug: Option<Bug>) -> Self {
         let (mut config, reports) = testing::config_of(index as u8 + 1, device.clone(), &meta);
         config.opened_at = MonotonicTime::from_start(Duration::from_nanos(now.0));
-        let (memory, remembered) =
-            Memory::new(config.opened.configs.clone(), KnownTrees::new(config.opened.trees.clone()));
+        let (configs, configs_persisted) =
+            PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees.clone()));
         let (sender, fetched) = mpsc::unbounded_channel();
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
-        (worker.memory, worker.read_completions) = (memory, sender);
+        (worker.configs, worker.read_completions) = (configs, sender);
         worker.env.simulated_time = Some(now);
-        worker.requests.skips_recall = bug == Some(Bug::NoCallBack);
+        worker.requests.skips_recall = bug == Some(Bug::NoRecall);
         worker.connections.tap = Some(Vec::new());
         worker.links.simulate((0..NODES).map(|to| (DeviceId(to as u32 + 1), ConnectionId(to as u64))).collect());
         let (messages, orders, frames) = Default::default();
-        Self { worker, device, meta, fetched, remembered, reports, messages, orders, orders_from: 0, frames }
+        Self { worker, device, meta, fetched, configs_persisted, reports, messages, orders, orders_from: 0, frames }
     }
 
     fn take_completions(&mut self) {
@@ -85,11 +85,11 @@ impl Nodes {
     pub(super) fn new(bug: Option<Bug>) -> Self {
         let open = |index| Node::open(index, testing::disk_with(index as u8 + 1, 128), Time(0), bug);
         let mut nodes = Self { all: (0..NODES).map(open).collect(), now: Time(0) };
-        nodes.pass(Duration::from_secs(4));
+        nodes.advance_time(Duration::from_secs(4));
         nodes
     }
 
-    pub(super) fn pass(&mut self, time: Duration) {
+    pub(super) fn advance_time(&mut self, time: Duration) {
         self.now = self.now.plus(time);
         self.all.iter_mut().for_each(|node| node.worker.env.simulated_time = Some(self.now));
     }
@@ -106,17 +106,17 @@ impl Nodes {
         for other in (0..NODES).filter(|other| *other != index) {
             let [here, there] = self.all.get_disjoint_mut([index, other]).unwrap().map(|node| &mut node.worker);
             let request = here.pgs.leases_mut().request(self.now, there.env.own);
-            let epochs = there.pgs.iter().filter_map(|(pg, slot)| Some((*pg, slot.core.epoch()?)));
+            let epochs = there.pgs.iter().filter_map(|(pg, replica)| Some((*pg, replica.core.epoch()?)));
             let epochs = epochs.collect();
             if let Some(grant) = there.pgs.leases_mut().grant(self.now, &request, epochs) {
-                here.pgs.leases_mut().granted(self.now, grant);
+                here.pgs.leases_mut().on_grant(self.now, grant);
             }
         }
         let worker = &mut self.all[index].worker;
         worker.env.log_time.observe(1, LogTime(1), MonotonicTime::now());
-        worker.merging.hear(Arc::new(reported));
+        worker.merger.set_reported_revisions(Arc::new(reported));
         for tree in worker.store.vtrees().into_iter().filter(|tree| worker.env.map.is_tree_deleted(*tree)) {
-            worker.orphans.doom(tree);
+            worker.deleted_volumes.schedule_purge(tree);
         }
         worker.on_tick();
     }
@@ -131,21 +131,21 @@ impl World {
         let peers: Vec<Member> =
             (0..NODES).filter(|other| *other != index).map(|other| self.nodes.member(other)).collect();
         let (node, random) = (&mut self.nodes.all[index], &mut self.random);
-        let lacks_groups = node.worker.pgs.ids().len() < self.leader.groups.len();
+        let lacks_groups = node.worker.pgs.ids().len() < self.leader.pgs.len();
         let groups = lacks_groups.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
         for pg in groups.filter(|pg| !node.worker.pgs.contains(pg)).collect::<Vec<_>>() {
             node.worker.pgs.get_or_create(&node.worker.links, *pg);
             node.worker.pgs.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
         }
-        node.worker.settle();
+        node.worker.finish_iteration();
         if node.worker.env.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
             node.worker.on_map(Arc::clone(&self.leader.map));
-            node.worker.settle();
+            node.worker.finish_iteration();
         }
         while random.random()
-            && let Ok(remembered) = node.remembered.try_recv()
+            && let Ok(persisted) = node.configs_persisted.try_recv()
         {
-            node.worker.on_configs_persisted(remembered);
+            node.worker.on_configs_persisted(persisted);
         }
         for order in
             node.orders.extract_if(.., |_| self.step >= node.orders_from && random.random()).collect::<Vec<_>>()
@@ -168,25 +168,25 @@ impl World {
             && let Some(message) = node.messages.pop_front()
         {
             node.worker.pgs.push(message.pg, Event::Message(message));
-            node.worker.decide();
+            node.worker.run_cores();
         }
         while random.random_ratio(2, 3) {
             node.take_completions();
         }
-        node.worker.settle();
+        node.worker.finish_iteration();
         node.worker.advance_split().await;
         tokio::task::yield_now().await;
         // Any proposal by a primary makes the other replica primary.
         while let Ok(report) = self.nodes.all[index].reports.try_recv() {
             let Report::Propose { proposal, .. } = report else { continue };
             if self.leader.map.pgs[&proposal.pg].epoch == proposal.expected_epoch {
-                self.move_lead(proposal.pg.index.0 as usize);
+                self.move_primary(proposal.pg.index.0 as usize);
             }
         }
     }
 
     /// Routes the workers' outgoing messages. Clients receive their replies at once.
-    pub(super) fn route_frames(&mut self) -> Checked {
+    pub(super) fn route_frames(&mut self) -> CheckResult {
         for from in 0..NODES {
             let worker = &mut self.nodes.all[from].worker;
             let messages = std::mem::take(worker.links.tap.as_mut().unwrap());
@@ -198,7 +198,7 @@ impl World {
             }
             for frame in frames {
                 if frame.connection == CLIENT {
-                    self.hear_answer(&frame)?;
+                    self.on_reply(&frame)?;
                 } else {
                     let to = &mut self.nodes.all[frame.connection.0 as usize];
                     to.frames.push(SentFrame { connection: ConnectionId(from as u64), ..frame });
@@ -221,10 +221,10 @@ impl World {
             other.messages.retain(|message| message.from != old.worker.env.own);
             other.worker.pgs.broadcast(|| Event::PeerDisconnected(old.worker.env.own));
             other.worker.pgs.broadcast(|| Event::PeerConnected(new.worker.env.own));
-            other.worker.decide();
+            other.worker.run_cores();
         }
         self.nodes.all.insert(index, new);
-        self.nodes.pass(Duration::from_secs(6));
+        self.nodes.advance_time(Duration::from_secs(6));
         self.clients.connection_lost(index);
         self.after_restart(index);
     }
@@ -234,12 +234,12 @@ impl World {
 fn deliver(worker: &mut Worker, frame: &SentFrame, bug: Option<Bug>) {
     if frame.kind == FrameKind::Copy {
         let mut copy = CopyRequest::from_bytes(&frame.body).unwrap();
-        copy.executed = copy.executed.filter(|_| bug != Some(Bug::OperationsStay));
+        copy.executed = copy.executed.filter(|_| bug != Some(Bug::OperationsNotMoved));
         let (_, requests, mut cx) = worker.client_io();
         on_copy(requests, &mut cx, frame.connection, frame.request_id, &copy, &frame.payload);
     } else {
         let outcome = if frame.kind == FrameKind::WriteReply { Ok(()) } else { Err("refused".to_owned()) };
         worker.moves.on_copied(&worker.env, RequestId(frame.request_id), outcome);
     }
-    worker.decide();
+    worker.run_cores();
 }

@@ -10,7 +10,7 @@ use pflex_proto::{codec::CodecError, data::BLOCK_WORDS, geometry::BLOCKS_PER_CHU
 use super::{Decoder, Encoder, LAYERED};
 use crate::{
     payload::Payload,
-    replication::{BlockRun, Body, ChunkImage, Fill, LayerBlock, LayerSums, Living, Sums},
+    replication::{BlockRun, Body, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums},
 };
 
 /// The first protocol version that supports layers.
@@ -36,12 +36,12 @@ pub(in crate::worker) struct LastTrees {
 /// Returns `None` if the message involves no layer above 0, otherwise the tree that it refers to, if any.
 fn tree_of(body: &Body<Payload>) -> Option<Option<&Arc<Tree>>> {
     let compared = match body {
-        Body::Write { write, .. } => return (write.layer.0 != 0 || write.room.is_some()).then_some(None),
+        Body::Write { write, .. } => return (write.layer.0 != 0 || write.reservation.is_some()).then_some(None),
         Body::SumsRequest { tree, .. } | Body::Verify { tree, .. } => tree,
         Body::Sums { sums, .. } => return tree_of_sums(sums).map(Some),
         Body::Verified { verified, .. } => return tree_of_sums(&verified.sums).map(Some),
         Body::Fix { image, .. } | Body::SyncChunk { image, .. } => &image.tree,
-        Body::FetchBlocks { of, .. } | Body::Blocks { of, .. } => &of.tree,
+        Body::FetchBlocks { live_layer, .. } | Body::Blocks { live_layer, .. } => &live_layer.tree,
         _ => return None,
     };
     compared.as_ref().map(Some)
@@ -88,7 +88,7 @@ impl Encoder<'_> {
         }
     }
 
-    pub(super) fn bad(&mut self, bad: &[LayerBlock]) -> &mut Self {
+    pub(super) fn bad_blocks(&mut self, bad: &[LayerBlock]) -> &mut Self {
         let layered = self.layered;
         self.list(bad, |encoder, at| {
             if layered {
@@ -98,24 +98,24 @@ impl Encoder<'_> {
         })
     }
 
-    pub(super) fn living(&mut self, of: &Living) -> &mut Self {
+    pub(super) fn live_layer(&mut self, of: &LiveLayer) -> &mut Self {
         if self.layered { self.put(&of.layer) } else { self }
     }
 
-    pub(super) fn image(&mut self, image: &ChunkImage<Payload>) -> &mut Self {
+    pub(super) fn image(&mut self, image: &ChunkDelta<Payload>) -> &mut Self {
         self.put(&image.version);
         if !self.layered {
             return self.list(&image.runs, |encoder, run| {
-                encoder.put(&run.first_block).put(&run.blocks).data(run.fill.data());
+                encoder.put(&run.first_block).put(&run.blocks).data(run.content.data());
             });
         }
         self.put(&image.more);
         self.list(&image.runs, |encoder, run| {
             encoder.put(&run.layer).put(&run.first_block).put(&run.blocks);
-            match &run.fill {
-                Fill::Zeros => _ = encoder.put(&ZEROS),
-                Fill::NotHere => _ = encoder.put(&NOT_HERE),
-                Fill::Data(payload) => encoder.put(&DATA).payload(payload),
+            match &run.content {
+                RunContent::Zeros => _ = encoder.put(&ZEROS),
+                RunContent::Absent => _ = encoder.put(&NOT_HERE),
+                RunContent::Data(payload) => encoder.put(&DATA).payload(payload),
             }
         })
     }
@@ -158,39 +158,39 @@ impl Decoder<'_> {
         Ok(Sums::Layers(tree, layers))
     }
 
-    pub(super) fn bad(&mut self) -> Result<Vec<LayerBlock>, CodecError> {
+    pub(super) fn bad_blocks(&mut self) -> Result<Vec<LayerBlock>, CodecError> {
         if self.tree().is_none() {
-            return self.list(BLOCKS_PER_CHUNK as usize, |decoder| Ok(LayerBlock::of_base(decoder.get()?)));
+            return self.list(BLOCKS_PER_CHUNK as usize, |decoder| Ok(LayerBlock::in_base_layer(decoder.get()?)));
         }
         self.list(MAX_RUNS, |decoder| Ok(LayerBlock { layer: decoder.get()?, block: decoder.get()? }))
     }
 
-    pub(super) fn living(&mut self) -> Result<Living, CodecError> {
-        let Some(tree) = self.tree() else { return Ok(Living::default()) };
-        Ok(Living { layer: self.get()?, tree: Some(tree) })
+    pub(super) fn live_layer(&mut self) -> Result<LiveLayer, CodecError> {
+        let Some(tree) = self.tree() else { return Ok(LiveLayer::default()) };
+        Ok(LiveLayer { layer: self.get()?, tree: Some(tree) })
     }
 
-    pub(super) fn image(&mut self) -> Result<ChunkImage<Payload>, CodecError> {
+    pub(super) fn image(&mut self) -> Result<ChunkDelta<Payload>, CodecError> {
         let (version, tree) = (self.get()?, self.tree());
         if tree.is_none() {
             let runs = self.list(BLOCKS_PER_CHUNK as usize, |decoder| {
                 let (first_block, blocks) = (decoder.get()?, decoder.get()?);
-                let fill = decoder.data()?.map_or(Fill::Zeros, Fill::Data);
-                Ok(BlockRun { layer: Default::default(), first_block, blocks, fill })
+                let content = decoder.data()?.map_or(RunContent::Zeros, RunContent::Data);
+                Ok(BlockRun { layer: Default::default(), first_block, blocks, content })
             })?;
-            return Ok(ChunkImage { version, tree, runs, more: false });
+            return Ok(ChunkDelta { version, tree, runs, more: false });
         }
         let more = self.get()?;
         let runs = self.list(MAX_RUNS, |decoder| {
             let (layer, first_block, blocks) = (decoder.get()?, decoder.get()?, decoder.get()?);
-            let fill = match decoder.get::<u8>()? {
-                ZEROS => Fill::Zeros,
-                NOT_HERE => Fill::NotHere,
-                DATA => Fill::Data(decoder.piece()?),
+            let content = match decoder.get::<u8>()? {
+                ZEROS => RunContent::Zeros,
+                NOT_HERE => RunContent::Absent,
+                DATA => RunContent::Data(decoder.piece()?),
                 other => return Err(CodecError::BadTag { what: "fill of blocks", value: other.into() }),
             };
-            Ok(BlockRun { layer, first_block, blocks, fill })
+            Ok(BlockRun { layer, first_block, blocks, content })
         })?;
-        Ok(ChunkImage { version, tree, runs, more })
+        Ok(ChunkDelta { version, tree, runs, more })
     }
 }

@@ -21,8 +21,8 @@ pub(super) use self::layers::{LAYERS_SINCE, LastTrees, is_layered};
 use crate::{
     payload::Payload,
     replication::{
-        Ask, Body, ChunkEntry, ClientKey, Extent, LeaseGrant, LeaseRequest, Message, OperationEntry, OperationSnapshot,
-        OrderedWrite, Round, Time, VerifiedChunk, WriteKind, limits,
+        Body, ChunkEntry, ClientKey, Extent, LeaseGrant, LeaseRequest, Message, OperationEntry, OperationSnapshot,
+        OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits,
     },
 };
 
@@ -32,7 +32,7 @@ mod layers;
 pub(super) const SPARE_SINCE: u16 = 3;
 
 /// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
-const MAX_ASKS: usize = 2 * limits::MAX_HELD + limits::MAX_IN_FLIGHT;
+const MAX_RESERVATIONS: usize = 2 * limits::MAX_QUEUED + limits::MAX_IN_FLIGHT;
 
 /// Maximum operation records per message: each client of a PG may have as many as the core allows, and a body is at
 /// most 4 MiB.
@@ -106,25 +106,27 @@ impl Encoder<'_> {
             Body::Refused => self.put(&21_u8),
             Body::ChunkRefused { round, chunk } => self.put(&23_u8).put(&round.0).put(chunk),
             Body::NoSpace => self.put(&24_u8),
-            Body::HandBack => self.put(&22_u8),
-            Body::FetchBlocks { round, chunk, of, extent } => {
-                self.put(&25_u8).put(&round.0).put(chunk).living(of).put(&extent.offset).put(&extent.length)
+            Body::ReturnLeases => self.put(&22_u8),
+            Body::FetchBlocks { round, chunk, live_layer, extent } => {
+                self.put(&25_u8).put(&round.0).put(chunk).live_layer(live_layer).put(&extent.offset).put(&extent.length)
             }
-            Body::ReserveBlocks { round, ask, blocks, spare } => {
-                self.put(&33_u8).put(&round.0).put(&ask.0).put(blocks).put(spare)
+            Body::ReserveBlocks { round, reservation, blocks, spare } => {
+                self.put(&33_u8).put(&round.0).put(&reservation.0).put(blocks).put(spare)
             }
-            Body::BlocksReserved { round, ask, granted } => self.put(&34_u8).put(&round.0).put(&ask.0).put(granted),
+            Body::BlocksReserved { round, reservation, granted } => {
+                self.put(&34_u8).put(&round.0).put(&reservation.0).put(granted)
+            }
             Body::KeepBlocks { round, wanted } => {
-                self.put(&35_u8).put(&round.0).list(wanted, |encoder, ask| _ = encoder.put(&ask.0))
+                self.put(&35_u8).put(&round.0).list(wanted, |encoder, reservation| _ = encoder.put(&reservation.0))
             }
             Body::Unreserve { round, chunk } => self.put(&27_u8).put(&round.0).put(chunk),
             Body::Verify { round, scrub, chunk, tree: _ } => self.put(&28_u8).put(&round.0).put(&scrub.0).put(chunk),
             Body::Verified { round, scrub, chunk, verified } => {
                 let VerifiedChunk { version, sums, bad } = verified;
-                self.put(&29_u8).put(&round.0).put(&scrub.0).put(chunk).put(version).sums(sums).bad(bad)
+                self.put(&29_u8).put(&round.0).put(&scrub.0).put(chunk).put(version).sums(sums).bad_blocks(bad)
             }
-            Body::Blocks { round, chunk, of, extent, version, data } => {
-                self.put(&26_u8).put(&round.0).put(chunk).living(of);
+            Body::Blocks { round, chunk, live_layer, extent, version, data } => {
+                self.put(&26_u8).put(&round.0).put(chunk).live_layer(live_layer);
                 self.put(&extent.offset).put(&extent.length).put(version);
                 self.data(data.as_ref());
                 self
@@ -161,7 +163,7 @@ impl Encoder<'_> {
             WriteKind::Zeroes => self.data(None),
         }
         if self.layered {
-            self.put(&write.layer).put(&write.room.map(|ask| ask.0));
+            self.put(&write.layer).put(&write.reservation.map(|ask| ask.0));
         }
         self
     }
@@ -260,17 +262,17 @@ impl Decoder<'_> {
             21 => Body::Refused,
             23 => Body::ChunkRefused { round: self.round()?, chunk: self.get()? },
             24 => Body::NoSpace,
-            22 => Body::HandBack,
+            22 => Body::ReturnLeases,
             25 => Body::FetchBlocks {
                 round: self.round()?,
                 chunk: self.get()?,
-                of: self.living()?,
+                live_layer: self.live_layer()?,
                 extent: self.extent()?,
             },
             26 => Body::Blocks {
                 round: self.round()?,
                 chunk: self.get()?,
-                of: self.living()?,
+                live_layer: self.live_layer()?,
                 extent: self.extent()?,
                 version: self.get()?,
                 data: self.data()?,
@@ -281,18 +283,22 @@ impl Decoder<'_> {
                 round: self.round()?,
                 scrub: self.round()?,
                 chunk: self.get()?,
-                verified: VerifiedChunk { version: self.get()?, sums: self.sums()?, bad: self.bad()? },
+                verified: VerifiedChunk { version: self.get()?, sums: self.sums()?, bad: self.bad_blocks()? },
             },
             33 => Body::ReserveBlocks {
                 round: self.round()?,
-                ask: Ask(self.get()?),
+                reservation: ReservationId(self.get()?),
                 blocks: self.get()?,
                 spare: self.get()?,
             },
-            34 => Body::BlocksReserved { round: self.round()?, ask: Ask(self.get()?), granted: self.get()? },
+            34 => Body::BlocksReserved {
+                round: self.round()?,
+                reservation: ReservationId(self.get()?),
+                granted: self.get()?,
+            },
             35 => Body::KeepBlocks {
                 round: self.round()?,
-                wanted: self.list(MAX_ASKS, |decoder| Ok(Ask(decoder.get()?)))?,
+                wanted: self.list(MAX_RESERVATIONS, |decoder| Ok(ReservationId(decoder.get()?)))?,
             },
             other => return Err(CodecError::BadTag { what: "replication message", value: other.into() }),
         };
@@ -335,13 +341,13 @@ impl Decoder<'_> {
         let client = ClientKey { sdc: self.get()?, volume: self.get()? };
         let (operation, low_water): (OperationId, OperationId) = (self.get()?, self.get()?);
         let kind = self.data()?.map_or(WriteKind::Zeroes, WriteKind::Data);
-        let (layer, room) = match self.layered {
+        let (layer, reservation) = match self.layered {
             None => (LayerId(0), None),
-            Some(_) => (self.get()?, self.get::<Option<u64>>()?.map(Ask)),
+            Some(_) => (self.get()?, self.get::<Option<u64>>()?.map(ReservationId)),
         };
         // The caller fills this in from the frame's trace context.
         let trace = None;
-        Ok(OrderedWrite { version, chunk, layer, extent, kind, room, client, operation, low_water, trace })
+        Ok(OrderedWrite { version, chunk, layer, extent, kind, reservation, client, operation, low_water, trace })
     }
 
     fn operation(&mut self) -> Result<OperationEntry, CodecError> {
@@ -365,7 +371,7 @@ pub(super) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
         Body::Write { write: OrderedWrite { kind: WriteKind::Data(payload), .. }, .. } => vec![payload],
         Body::Blocks { data: Some(payload), .. } => vec![payload],
         Body::Fix { image, .. } | Body::SyncChunk { image, .. } => {
-            image.runs.iter().filter_map(|run| run.fill.data()).collect()
+            image.runs.iter().filter_map(|run| run.content.data()).collect()
         }
         _ => Vec::new(),
     }
@@ -381,17 +387,17 @@ pub(super) enum LeaseMessage {
 impl Wire for LeaseMessage {
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Request(LeaseRequest { from, to, asked_at }) => {
+            Self::Request(LeaseRequest { from, to, requested_at }) => {
                 out.push(1);
                 from.encode(out);
                 to.encode(out);
-                asked_at.0.encode(out);
+                requested_at.0.encode(out);
             }
-            Self::Grant(LeaseGrant { from, to, asked_at, epochs }) => {
+            Self::Grant(LeaseGrant { from, to, requested_at, epochs }) => {
                 out.push(2);
                 from.encode(out);
                 to.encode(out);
-                asked_at.0.encode(out);
+                requested_at.0.encode(out);
                 u32::try_from(epochs.len()).expect("a device has far fewer PGs").encode(out);
                 for (pg, epoch) in epochs {
                     pg.encode(out);
@@ -403,13 +409,13 @@ impl Wire for LeaseMessage {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let tag = reader.get::<u8>()?;
-        let (from, to, asked_at) = (reader.get()?, reader.get()?, Time(reader.get()?));
+        let (from, to, requested_at) = (reader.get()?, reader.get()?, Time(reader.get()?));
         match tag {
-            1 => Ok(Self::Request(LeaseRequest { from, to, asked_at })),
+            1 => Ok(Self::Request(LeaseRequest { from, to, requested_at })),
             2 => {
                 let count = reader.get::<u32>()?;
                 let epochs = (0..count).map(|_| Ok((reader.get()?, reader.get()?))).collect::<Result<_, _>>()?;
-                Ok(Self::Grant(LeaseGrant { from, to, asked_at, epochs }))
+                Ok(Self::Grant(LeaseGrant { from, to, requested_at, epochs }))
             }
             other => Err(CodecError::BadTag { what: "lease message", value: other.into() }),
         }

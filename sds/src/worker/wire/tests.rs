@@ -4,7 +4,7 @@ use pflex_proto::ids::{ChunkId, DeviceId, Incarnation, SdcId, SdsId, Sequence, V
 use proptest::prelude::*;
 
 use super::*;
-use crate::replication::{BlockRun, ChunkImage, Fill, LayerBlock, LayerSums, Living, Sums};
+use crate::replication::{BlockRun, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};
 
 fn member(n: u32) -> Member {
     Member { device: DeviceId(n), sds: SdsId(n), incarnation: Incarnation(7) }
@@ -25,11 +25,15 @@ fn bodies() -> Vec<Body<Payload>> {
     let version = Version { epoch: Epoch(3), sequence: Sequence(4) };
     let client = ClientKey { sdc: SdcId(1), volume: VolumeId(2) };
     let snapshot = OperationSnapshot { entries: operations(), low_waters: vec![(client, OperationId(8))] };
-    let run = |first_block, fill| BlockRun { layer: LayerId(0), first_block, blocks: 2, fill };
-    let image = ChunkImage {
+    let run = |first_block, content| BlockRun { layer: LayerId(0), first_block, blocks: 2, content };
+    let image = ChunkDelta {
         version: Some(version),
         tree: None,
-        runs: vec![run(0, Fill::Data(data(2, 1))), run(9, Fill::Zeros), run(100, Fill::Data(data(2, 3)))],
+        runs: vec![
+            run(0, RunContent::Data(data(2, 1))),
+            run(9, RunContent::Zeros),
+            run(100, RunContent::Data(data(2, 3))),
+        ],
         more: false,
     };
     let write = |kind| OrderedWrite {
@@ -38,14 +42,20 @@ fn bodies() -> Vec<Body<Payload>> {
         layer: LayerId(0),
         extent: Extent { offset: 4096, length: 8192 },
         kind,
-        room: None,
+        reservation: None,
         client,
         operation: OperationId(9),
         low_water: OperationId(8),
         trace: None,
     };
-    let blocks =
-        |version, data| Body::Blocks { round, chunk, of: Living::default(), extent: Extent::block(9), version, data };
+    let blocks = |version, data| Body::Blocks {
+        round,
+        chunk,
+        live_layer: LiveLayer::default(),
+        extent: Extent::block(9),
+        version,
+        data,
+    };
     let seq = Sequence(11);
     let ordered = |kind| Body::Write { round, previous: seq, committed: seq, write: write(kind) };
     vec![
@@ -87,14 +97,14 @@ fn bodies() -> Vec<Body<Payload>> {
             verified: VerifiedChunk {
                 version: Some(version),
                 sums: Sums::Plain(vec![1, 2]),
-                bad: vec![LayerBlock::of_base(0), LayerBlock::of_base(255)],
+                bad: vec![LayerBlock::in_base_layer(0), LayerBlock::in_base_layer(255)],
             },
         },
         Body::ChunkRefused { round, chunk },
         Body::NoSpace,
         Body::Refused,
-        Body::HandBack,
-        Body::FetchBlocks { round, chunk, of: Living::default(), extent: Extent::block(9) },
+        Body::ReturnLeases,
+        Body::FetchBlocks { round, chunk, live_layer: LiveLayer::default(), extent: Extent::block(9) },
         blocks(Some(version), Some(data(1, 5))),
         blocks(None, None),
     ]
@@ -104,20 +114,24 @@ fn bodies() -> Vec<Body<Payload>> {
 fn layered_bodies() -> Vec<Body<Payload>> {
     let (round, chunk) = (Round(5), ChunkId::default());
     let mut tree = Tree::new();
-    let head = tree.grow(LayerId(0)).unwrap();
-    tree.grow(LayerId(0)).unwrap();
+    let head = tree.add_layer(LayerId(0)).unwrap();
+    tree.add_layer(LayerId(0)).unwrap();
     let (tree, other) = (Some(Arc::new(tree)), Some(Arc::new(Tree::new())));
     let version = Some(Version { epoch: Epoch(3), sequence: Sequence(4) });
-    let run = |layer, fill| BlockRun { layer, first_block: 7, blocks: 2, fill };
-    let runs = vec![run(head, Fill::NotHere), run(head, Fill::Data(data(2, 1))), run(LayerId(0), Fill::Zeros)];
-    let image = ChunkImage { version, tree: tree.clone(), runs, more: true };
+    let run = |layer, content| BlockRun { layer, first_block: 7, blocks: 2, content };
+    let runs = vec![
+        run(head, RunContent::Absent),
+        run(head, RunContent::Data(data(2, 1))),
+        run(LayerId(0), RunContent::Zeros),
+    ];
+    let image = ChunkDelta { version, tree: tree.clone(), runs, more: true };
     let of = LayerSums { layer: head, written: [3, 0, 0, 0], zeroed: [0, 1 << 63, 0, 0], sums: vec![7, 8] };
     let sums = Sums::Layers(tree.clone().unwrap(), vec![of]);
     let bad = vec![LayerBlock { layer: head, block: 9 }];
     let verified = VerifiedChunk { version, sums: sums.clone(), bad };
-    let living = Living { layer: head, tree: tree.clone() };
+    let living = LiveLayer { layer: head, tree: tree.clone() };
     let Body::Write { write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
-    let write = OrderedWrite { layer: head, room: Some(Ask(77)), ..write };
+    let write = OrderedWrite { layer: head, reservation: Some(ReservationId(77)), ..write };
     let (previous, committed) = (Sequence(1), Sequence(1));
     vec![
         Body::Write { round, previous, committed, write },
@@ -128,11 +142,11 @@ fn layered_bodies() -> Vec<Body<Payload>> {
         Body::SyncChunk { round, chunk, image },
         Body::Verify { round, scrub: round, chunk, tree },
         Body::Verified { round, scrub: round, chunk, verified },
-        Body::FetchBlocks { round, chunk, of: living.clone(), extent: Extent::block(9) },
-        Body::Blocks { round, chunk, of: living, extent: Extent::block(9), version, data: Some(data(1, 5)) },
-        Body::ReserveBlocks { round, ask: Ask(77), blocks: 9, spare: true },
-        Body::BlocksReserved { round, ask: Ask(77), granted: false },
-        Body::KeepBlocks { round, wanted: vec![Ask(77), Ask(78)] },
+        Body::FetchBlocks { round, chunk, live_layer: living.clone(), extent: Extent::block(9) },
+        Body::Blocks { round, chunk, live_layer: living, extent: Extent::block(9), version, data: Some(data(1, 5)) },
+        Body::ReserveBlocks { round, reservation: ReservationId(77), blocks: 9, spare: true },
+        Body::BlocksReserved { round, reservation: ReservationId(77), granted: false },
+        Body::KeepBlocks { round, wanted: vec![ReservationId(77), ReservationId(78)] },
     ]
 }
 
@@ -158,7 +172,7 @@ fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
 
 /// Older releases must still understand these messages: the checksum is that of their encoding.
 #[test]
-fn messages_that_name_no_layers_are_as_they_were_before_there_were_any() {
+fn messages_without_layers_keep_their_original_encoding() {
     let mut all = Vec::new();
     for message in bodies().into_iter().map(message) {
         assert!(!is_layered(&message.body));
@@ -184,11 +198,11 @@ fn a_tree_goes_over_a_connection_once() {
 
 #[test]
 fn leases_arrive_as_sent() {
-    let request = LeaseRequest { from: member(1), to: member(2), asked_at: Time(5) };
+    let request = LeaseRequest { from: member(1), to: member(2), requested_at: Time(5) };
     let bytes = LeaseMessage::Request(request).to_bytes();
     assert!(matches!(LeaseMessage::from_bytes(&bytes), Ok(LeaseMessage::Request(found)) if found == request));
     let epochs = vec![(PgId::default(), Epoch(4))];
-    let grant = LeaseGrant { from: member(2), to: member(1), asked_at: Time(5), epochs };
+    let grant = LeaseGrant { from: member(2), to: member(1), requested_at: Time(5), epochs };
     let bytes = LeaseMessage::Grant(grant.clone()).to_bytes();
     assert!(matches!(LeaseMessage::from_bytes(&bytes), Ok(LeaseMessage::Grant(found)) if found == grant));
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, SdsId};
 
-use super::labels::counted_copies;
+use super::labels::counted_replicas;
 use crate::{command::proto, state::State};
 
 /// Maximum number of PGs that an event lists individually.
-const LISTED_GROUPS: usize = 16;
+const MAX_LISTED_PGS: usize = 16;
 
 impl State {
     /// Describes which replicas left and joined the in-sync sets that primaries proposed.
-    pub(in crate::state::apply) fn copies_moved(&self) -> String {
+    pub(in crate::state::apply) fn describe_in_sync_changes(&self) -> String {
         let (mut left, mut joined) = (BTreeSet::new(), BTreeSet::new());
         let mut moved: BTreeSet<DeviceId> = BTreeSet::new();
         for (_, before, now) in self.pgs.changes() {
@@ -51,7 +51,10 @@ impl State {
     }
 
     /// Describes the replicas that turned out to lack committed writes (S26). Returns `None` if there were none.
-    pub(in crate::state::apply) fn older_copies(&self, command: &proto::ReconfigurePgs) -> Option<String> {
+    pub(in crate::state::apply) fn describe_rolled_back_replicas(
+        &self,
+        command: &proto::ReconfigurePgs,
+    ) -> Option<String> {
         let named: BTreeSet<DeviceId> =
             command.proposals.iter().map(|proposal| DeviceId(proposal.lost_writes_device_id)).collect();
         let (mut devices, mut copies) = (BTreeSet::new(), 0);
@@ -67,7 +70,7 @@ impl State {
             format!(
                 "acknowledged writes are missing in {} on {}: its files were rolled back, for example by a VM \
                      snapshot or a restored disk; it is resynced from the other replicas",
-                counted_copies(copies),
+                counted_replicas(copies),
                 self.device_labels(&devices)
             )
         })
@@ -75,7 +78,10 @@ impl State {
 
     /// Names the servers whose replicas were dropped because the primary could not reach them: ": sds1 does not hear
     /// sds2".
-    pub(in crate::state::apply) fn who_is_not_heard(&self, reconfigure: &proto::ReconfigurePgs) -> String {
+    pub(in crate::state::apply) fn describe_unreachable_secondaries(
+        &self,
+        reconfigure: &proto::ReconfigurePgs,
+    ) -> String {
         let of = |proposal: &proto::Proposal| {
             let unheard = DeviceId(proposal.unheard_device_id);
             let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
@@ -93,7 +99,7 @@ impl State {
     }
 
     /// Describes the source and target devices of all replicas that the command reassigned, in one sentence.
-    pub(in crate::state::apply) fn places_moved(&self) -> String {
+    pub(in crate::state::apply) fn describe_reassigned_replicas(&self) -> String {
         let (mut left, mut came) = (BTreeSet::new(), BTreeSet::new());
         let mut copies = 0;
         for (_, before, now) in self.pgs.changes() {
@@ -111,7 +117,7 @@ impl State {
     }
 
     /// Describes which devices had no space for replicas, and what happened to those replicas.
-    pub(in crate::state::apply) fn found_no_room(&self, moves: &proto::MoveCopies) -> String {
+    pub(in crate::state::apply) fn describe_out_of_space(&self, moves: &proto::MoveCopies) -> String {
         let full: BTreeSet<DeviceId> = moves.moves.iter().map(|step| DeviceId(step.from_device_id)).collect();
         let (mut off, mut elsewhere) = (0, BTreeSet::new());
         for (_, before, now) in self.pgs.changes() {
@@ -135,8 +141,8 @@ impl State {
     }
 
     /// Describes the replica moves that the command started.
-    pub(in crate::state::apply) fn moves_begun(&self, why: &str) -> String {
-        let begun = self.pgs.changes().filter_map(|(.., now)| Some((now?.leaving?, now?.newcomer()?)));
+    pub(in crate::state::apply) fn describe_started_moves(&self, why: &str) -> String {
+        let begun = self.pgs.changes().filter_map(|(.., now)| Some((now?.leaving?, now?.move_target()?)));
         let begun: Vec<(DeviceId, DeviceId)> = begun.collect();
         if begun.is_empty() {
             return format!("no more replicas to move for {why}");
@@ -145,11 +151,11 @@ impl State {
         let (from, to) = (begun.iter().map(|step| step.0).collect(), begun.iter().map(|step| step.1).collect());
         let copies = u32::try_from(begun.len()).unwrap_or(u32::MAX);
 
-        format!("started moving {} for {why}: from {} to {}", counted_copies(copies), list(from), list(to))
+        format!("started moving {} for {why}: from {} to {}", counted_replicas(copies), list(from), list(to))
     }
 
     /// Describes which devices received primary roles, and why.
-    pub(in crate::state::apply) fn leads_moved(&self, into_reach: bool) -> String {
+    pub(in crate::state::apply) fn describe_primary_transfers(&self, into_reach: bool) -> String {
         let primaries: Vec<DeviceId> = self.pgs.changes().filter_map(|(.., now)| now?.config.primary).collect();
         let moved =
             if primaries.len() == 1 { "1 primary".to_owned() } else { format!("{} primaries", primaries.len()) };
@@ -161,7 +167,7 @@ impl State {
     }
 
     /// Describes the PG splits that the command made. Returns `None` if there were none.
-    pub(in crate::state::apply) fn doubled_words(&self) -> Option<String> {
+    pub(in crate::state::apply) fn describe_pg_splits(&self) -> Option<String> {
         let doubled = self.pools.changes().filter_map(|(_, before, now)| Some((before?, now?)));
         let doubled = doubled.filter(|(before, now)| before.pg_count < now.pg_count);
         let words = doubled.map(|(before, now)| {
@@ -172,22 +178,22 @@ impl State {
     }
 
     /// Lists the PGs that devices reported but the restored state does not contain.
-    pub(in crate::state::apply) fn dropped_reports(&self) -> String {
-        let gone = self.group_reports.changes().filter(|(id, before, now)| {
+    pub(in crate::state::apply) fn describe_dropped_reports(&self) -> String {
+        let gone = self.pg_reports.changes().filter(|(id, before, now)| {
             now.is_none() && !self.pgs.contains(*id) && before.is_some_and(|before| before.base.is_none())
         });
         let gone: Vec<String> = gone.map(|(id, ..)| id.to_string()).collect();
         match gone.len() {
             0 => String::new(),
             n => {
-                let shown = gone.iter().take(LISTED_GROUPS).cloned().collect::<Vec<_>>().join(", ");
+                let shown = gone.iter().take(MAX_LISTED_PGS).cloned().collect::<Vec<_>>().join(", ");
                 format!("; {n} placement groups are on devices but not in the backup, and stay unavailable: {shown}")
             }
         }
     }
 
     /// Lists the devices that were in sync in the changed PGs before this command.
-    pub(in crate::state::apply) fn given_up(&self) -> String {
+    pub(in crate::state::apply) fn previous_in_sync_devices(&self) -> String {
         let before = self.pgs.changes().filter_map(|(_, before, _)| before);
         let members = before.flat_map(|pg| &pg.config.in_sync).map(|member| self.device_phrase(member.device));
         members.collect::<Vec<_>>().join(", ")

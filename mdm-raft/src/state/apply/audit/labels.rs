@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{DeviceId, LogTime, SdcId, SdsId};
 
-use super::LISTED;
+use super::MAX_LISTED;
 use crate::{
     command::proto,
     state::{State, why::time_left},
 };
 
 impl State {
-    pub(in crate::state::apply) fn group_label(&self, pool: &str, index: u32) -> String {
+    pub(in crate::state::apply) fn pg_label(&self, pool: &str, index: u32) -> String {
         self.pool_by_name(pool).map_or_else(|| format!("pg {pool}.{index}"), |pool| format!("pg {}.{index}", pool.id))
     }
 
     pub(in crate::state::apply) fn device_labels(&self, devices: &BTreeSet<DeviceId>) -> String {
-        let mut said: Vec<String> = devices.iter().take(LISTED).map(|id| self.device_phrase(*id)).collect();
-        if devices.len() > LISTED {
-            said.push(format!("{} more", devices.len() - LISTED));
+        let mut said: Vec<String> = devices.iter().take(MAX_LISTED).map(|id| self.device_phrase(*id)).collect();
+        if devices.len() > MAX_LISTED {
+            said.push(format!("{} more", devices.len() - MAX_LISTED));
         }
         said.join(", ")
     }
@@ -55,14 +55,15 @@ impl State {
     }
 
     /// Returns a sentence suffix with the readmission delay of a flapping SDS, or an empty string if there is no delay.
-    pub(in crate::state::apply) fn kept_out_words(&self, id: SdsId) -> String {
+    pub(in crate::state::apply) fn describe_sds_readmission_delay(&self, id: SdsId) -> String {
         let now = self.log_time();
-        let losses = self.losses_of(id)[1];
-        self.sds_kept_out(id, now).map_or_else(String::new, |until| kept_out_words(losses, now, until))
+        let losses = self.sds_failure_counts(id)[1];
+        self.sds_readmission_time(id, now)
+            .map_or_else(String::new, |until| describe_readmission_delay(losses, now, until))
     }
 }
 
-pub(in crate::state::apply) fn counted_copies(copies: u32) -> String {
+pub(in crate::state::apply) fn counted_replicas(copies: u32) -> String {
     if copies == 1 { "1 replica".to_owned() } else { format!("{copies} replicas") }
 }
 
@@ -71,7 +72,7 @@ pub(in crate::state::apply) fn counted(n: usize, noun: &str) -> String {
     if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }
 
-pub(in crate::state::apply) const fn kind_word(kind: proto::Kind) -> &'static str {
+pub(in crate::state::apply) const fn kind_label(kind: proto::Kind) -> &'static str {
     match kind {
         proto::Kind::Mdm => "mdm",
         proto::Kind::Sds => "sds",
@@ -81,7 +82,7 @@ pub(in crate::state::apply) const fn kind_word(kind: proto::Kind) -> &'static st
     }
 }
 
-pub(in crate::state::apply) fn kept_out_words(losses: u32, now: LogTime, until: LogTime) -> String {
+pub(in crate::state::apply) fn describe_readmission_delay(losses: u32, now: LogTime, until: LogTime) -> String {
     let wait = time_left(now, until);
     format!("; it failed {losses} times within an hour, so its readmission is delayed by {wait}")
 }

@@ -22,13 +22,13 @@ use crate::{
 };
 
 /// The maximum number of changes listed individually in an event's text.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// The actor recorded for commands without a session.
 const LEADER: &str = "the leader";
 
 /// The content of an audit event, before it gets its revision and time.
-pub(super) struct Deed {
+pub(super) struct AuditEvent {
     pub(super) kind: &'static str,
     pub(super) object: String,
     pub(super) what: String,
@@ -38,62 +38,68 @@ pub(super) struct Deed {
     pub(super) parts: Vec<EventPart>,
 }
 
-impl Deed {
+impl AuditEvent {
     pub(super) fn new(kind: &'static str, object: impl Into<String>, what: impl Into<String>) -> Self {
         let (object, what) = (object.into(), what.into());
         Self { kind, object, what, who: LEADER.to_owned(), severity: Severity::Info, parts: Vec::new() }
     }
 
-    /// Merges several events into one whose text lists the first `LISTED`. Each is also kept as a part.
-    pub(super) fn of_several(kind: &'static str, deeds: Vec<Self>) -> Self {
-        let severity = deeds.iter().map(|deed| deed.severity).max().unwrap_or(Severity::Info);
-        let mut said: Vec<String> =
-            deeds.iter().take(LISTED).map(|deed| format!("{} {}", deed.object, deed.what)).collect();
-        if deeds.len() > LISTED {
-            said.push(format!("and {} more", deeds.len() - LISTED));
+    /// Merges several events into one whose text lists the first `MAX_LISTED`. Each is also kept as a part.
+    pub(super) fn merged(kind: &'static str, audit_events: Vec<Self>) -> Self {
+        let severity = audit_events.iter().map(|audit_event| audit_event.severity).max().unwrap_or(Severity::Info);
+        let mut said: Vec<String> = audit_events
+            .iter()
+            .take(MAX_LISTED)
+            .map(|audit_event| format!("{} {}", audit_event.object, audit_event.what))
+            .collect();
+        if audit_events.len() > MAX_LISTED {
+            said.push(format!("and {} more", audit_events.len() - MAX_LISTED));
         }
         let part = |Self { kind, object, what, .. }| EventPart { kind: kind.to_owned(), object, what };
         let what = said.join("; ");
-        Self { parts: deeds.into_iter().map(part).collect(), ..Self::new(kind, "cluster", what).severe(severity) }
+        Self {
+            parts: audit_events.into_iter().map(part).collect(),
+            ..Self::new(kind, "cluster", what).with_severity(severity)
+        }
     }
 
     pub(super) fn by(self, who: impl Into<String>) -> Self {
         Self { who: who.into(), ..self }
     }
 
-    pub(super) fn severe(self, severity: Severity) -> Self {
+    pub(super) fn with_severity(self, severity: Severity) -> Self {
         Self { severity, ..self }
     }
 }
 
 impl State {
     /// Records the audit event of the command being applied, if it changed anything.
-    pub(super) fn note_event(&mut self, context: Context, command: &Command, body: &Body) {
+    pub(super) fn record_event(&mut self, context: Context, command: &Command, body: &Body) {
         if !self.has_effects() {
             return;
         }
-        let Some(mut deed) = self.deed(body) else { return };
+        let Some(mut audit_event) = self.audit_event(body) else { return };
         if let Some(session) = self.sessions.get(ClientId(command.client_id)) {
-            deed.who.clone_from(&session.name);
+            audit_event.who.clone_from(&session.name);
         }
-        if let Some((groups, severity)) = self.group_changes() {
-            deed.what = format!("{}; {groups}", deed.what);
-            deed.severity = deed.severity.max(severity);
+        if let Some((groups, severity)) = self.summarize_pg_changes() {
+            audit_event.what = format!("{}; {groups}", audit_event.what);
+            audit_event.severity = audit_event.severity.max(severity);
         }
-        self.put_event(context, deed);
+        self.put_event(context, audit_event);
     }
 
-    pub(super) fn put_event(&mut self, context: Context, deed: Deed) {
+    pub(super) fn put_event(&mut self, context: Context, audit_event: AuditEvent) {
         self.events.put(Event {
             revision: context.revision,
             at: context.log_time,
             at_wall_ms: context.wall_time_ms,
-            severity: deed.severity,
-            kind: deed.kind.to_owned(),
-            object: deed.object,
-            what: deed.what,
-            who: deed.who,
-            parts: deed.parts,
+            severity: audit_event.severity,
+            kind: audit_event.kind.to_owned(),
+            object: audit_event.object,
+            what: audit_event.what,
+            who: audit_event.who,
+            parts: audit_event.parts,
         });
         while self.events.len() > MAX_EVENTS {
             let Some(oldest) = self.events.values().next().map(|event| event.revision) else { return };
@@ -102,7 +108,7 @@ impl State {
     }
 
     /// Summarizes the PG configuration changes of the current command, or returns `None` if there are none.
-    fn group_changes(&self) -> Option<(String, Severity)> {
+    fn summarize_pg_changes(&self) -> Option<(String, Severity)> {
         // Activation alone (S11) keeps the epoch and does not count as a change.
         let changed = self.pgs.changes().filter_map(|(_, before, now)| Some((before, now?)));
         let changed: Vec<_> = changed
@@ -127,7 +133,7 @@ impl State {
         Some((parts.join(", "), severity))
     }
 
-    fn deed(&self, body: &Body) -> Option<Deed> {
+    fn audit_event(&self, body: &Body) -> Option<AuditEvent> {
         Some(match body {
             Body::OpenClientSession(_)
             | Body::CloseClientSession(_)
@@ -147,94 +153,94 @@ impl State {
             | Body::RecordSample(_) => {
                 return None;
             }
-            Body::ReconfigurePgs(_) if self.group_changes().is_none() => return None,
+            Body::ReconfigurePgs(_) if self.summarize_pg_changes().is_none() => return None,
             // Intermediate parts need no event; the registration after the last part records one.
             Body::ReportGroups(report) if !report.last && self.pools.changes().next().is_none() && self.reported_too_late(report).is_empty() => return None,
-            Body::ReportGroups(report) => self.report_groups_deed(report),
-            Body::FreezePg(freeze) => self.freeze_pg_deed(freeze),
-            Body::PromotePg(promote) => self.promote_pg_deed(promote),
-            Body::UnfreezePg(unfreeze) => self.unfreeze_pg_deed(unfreeze),
-            Body::RefuseDevice(_) => self.refuse_device_deed()?,
-            Body::ResetDevice(reset) => self.reset_device_deed(reset),
-            Body::BootstrapCluster(bootstrap) => Self::bootstrap_deed(bootstrap),
-            Body::RegisterComponent(register) => self.register_deed(register),
-            Body::SetComponentStatus(set) => self.set_status_deed(set),
-            Body::SetStatuses(set) => self.set_statuses_deed(set),
-            Body::JudgeRoom(judge) => self.judge_room_deed(judge)?,
-            Body::JudgeClock(_) => self.judge_clock_deed()?,
-            Body::JudgeReach(_) => self.judge_reach_deed()?,
-            Body::ChangeSettings(change) => Self::change_settings_deed(change),
-            Body::CreateDomain(create) => Self::create_domain_deed(create),
-            Body::CreatePool(create) => Self::create_pool_deed(create),
-            Body::CreateSds(create) => Self::create_sds_deed(create),
-            Body::CreateFaultSet(create) => Self::create_fault_set_deed(create),
-            Body::AssignDevice(assign) => Self::assign_device_deed(assign),
-            Body::CreateSdc(create) => Self::create_sdc_deed(create),
-            Body::Delete(delete) => Self::delete_deed(delete),
-            Body::Rename(rename) => Self::rename_deed(rename),
-            Body::RemoveDevice(remove) => Self::remove_device_deed(remove),
-            Body::BeginCut(begin) => self.begin_cut_deed(begin),
-            Body::DeleteSnapshots(_) => self.delete_snapshots_deed(),
-            Body::SetCopies(set) => Self::set_copies_deed(set),
-            Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_cut_of_move() => return None,
-            Body::EndCut(_) => self.end_cut_deed(),
-            Body::BeginMove(_) | Body::AdvanceMove(_) => self.move_deed(None)?,
-            Body::AbandonMove(abandon) => self.move_deed(Some(&abandon.why))?,
-            Body::AbandonCut(abandon) => self.abandon_cut_deed(abandon),
-            Body::CloneSnapshot(clone) => Self::clone_snapshot_deed(clone),
-            Body::UndeleteVolume(undelete) => Self::undelete_volume_deed(undelete),
-            Body::ThawSnapshot(thaw) => Self::thaw_snapshot_deed(thaw),
-            Body::ProtectSnapshot(protect) => Self::protect_snapshot_deed(protect),
-            Body::SetPolicy(set) => Self::set_policy_deed(set),
-            Body::DeletePolicy(delete) => Self::delete_policy_deed(delete),
-            Body::FollowPolicy(follow) => Self::follow_policy_deed(follow),
-            Body::RunTick(run) => self.run_tick_deed(run),
-            Body::CreateVolume(create) => Self::create_volume_deed(create),
-            Body::ResizeVolume(resize) => Self::resize_volume_deed(resize),
-            Body::RewrapKeys(_) => self.rewrap_keys_deed(),
-            Body::MapVolume(map) => Self::map_volume_deed(map),
-            Body::LimitMapping(limit) => Self::limit_mapping_deed(limit),
-            Body::MapVolumeIf(map) => Self::map_volume_deed(&self.without_conditions(map)),
-            Body::SetAccessLimit(set) => Self::set_access_limit_deed(set),
-            Body::SetLabels(set) => Self::set_labels_deed(set),
-            Body::UnmapVolume(unmap) => Self::unmap_volume_deed(unmap),
-            Body::ApproveSdc(approve) => Self::approve_sdc_deed(approve),
-            Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs_deed(reconfigure),
-            Body::MoveCopies(moves) => self.move_copies_deed(moves),
-            Body::MoveLeads(moves) => self.move_leads_deed(moves),
-            Body::Drain(drain) => Self::drain_deed(drain),
-            Body::Rebalance(rebalance) => Self::rebalance_deed(rebalance),
-            Body::EnterMaintenance(enter) => self.enter_maintenance_deed(enter),
-            Body::ExitMaintenance(exit) => Self::exit_maintenance_deed(exit),
-            Body::JudgeDisk(judge) => Self::judge_disk_deed(judge),
-            Body::DoubleGroups(double) => self.double_groups_deed(double),
-            Body::SetRebuildPolicy(set) => Self::set_rebuild_policy_deed(set),
-            Body::StartScrub(start) => Self::start_scrub_deed(start),
-            Body::EndScrub(end) => self.end_scrub_deed(end),
-            Body::NoteDevice(note) => self.note_device_deed(note),
-            Body::SdsLost(lost) => self.sds_lost_deed(lost),
-            Body::SdsReturned(returned) => self.sds_returned_deed(returned),
-            Body::JudgeSds(judge) => self.judge_sds_deed(judge)?,
-            Body::NoteBadTokens(note) => self.note_bad_tokens_deed(note)?,
-            Body::RecordMdms(record) => Self::record_mdms_deed(record),
-            Body::EndRecovery(end) => self.end_recovery_deed(end),
-            Body::RotateSecret(_) => self.rotate_secret_deed(),
-            Body::SignWithSecret(sign) => Self::sign_with_secret_deed(sign),
-            Body::DropSecret(drop) => Self::drop_secret_deed(drop),
-            Body::HoldEvictions(hold) => Self::hold_evictions_deed(hold),
-            Body::CreateUser(create) => Self::create_user_deed(create),
-            Body::ChangeUser(change) => Self::change_user_deed(change),
-            Body::DeleteUser(delete) => Self::delete_user_deed(delete),
-            Body::OpenLogin(open) => self.open_login_deed(open),
-            Body::EndLogins(end) => self.end_logins_deed(end),
-            Body::CreateKey(create) => Self::create_key_deed(create),
-            Body::DeleteKey(delete) => Self::delete_key_deed(delete),
-            Body::CloseAccess(close) => Self::close_access_deed(close),
-            Body::MakeAuthority(make) => Self::make_authority_deed(make),
-            Body::DropAuthority(drop) => Self::drop_authority_deed(drop),
-            Body::CreateJoinToken(create) => Self::create_join_token_deed(create),
-            Body::DeleteJoinToken(_) => Self::delete_join_token_deed(),
-            Body::Join(join) => self.join_deed(join),
+            Body::ReportGroups(report) => self.report_pgs_event(report),
+            Body::FreezePg(freeze) => self.freeze_pg_event(freeze),
+            Body::PromotePg(promote) => self.promote_pg_event(promote),
+            Body::UnfreezePg(unfreeze) => self.unfreeze_pg_event(unfreeze),
+            Body::RefuseDevice(_) => self.refuse_device_event()?,
+            Body::ResetDevice(reset) => self.reset_device_event(reset),
+            Body::BootstrapCluster(bootstrap) => Self::bootstrap_event(bootstrap),
+            Body::RegisterComponent(register) => self.register_event(register),
+            Body::SetComponentStatus(set) => self.set_status_event(set),
+            Body::SetStatuses(set) => self.set_statuses_event(set),
+            Body::JudgeRoom(judge) => self.pool_fullness_event(judge)?,
+            Body::JudgeClock(_) => self.clock_skew_event()?,
+            Body::JudgeReach(_) => self.reachability_event()?,
+            Body::ChangeSettings(change) => Self::change_settings_event(change),
+            Body::CreateDomain(create) => Self::create_domain_event(create),
+            Body::CreatePool(create) => Self::create_pool_event(create),
+            Body::CreateSds(create) => Self::create_sds_event(create),
+            Body::CreateFaultSet(create) => Self::create_fault_set_event(create),
+            Body::AssignDevice(assign) => Self::assign_device_event(assign),
+            Body::CreateSdc(create) => Self::create_sdc_event(create),
+            Body::Delete(delete) => Self::delete_event(delete),
+            Body::Rename(rename) => Self::rename_event(rename),
+            Body::RemoveDevice(remove) => Self::remove_device_event(remove),
+            Body::BeginCut(begin) => self.begin_barrier_event(begin),
+            Body::DeleteSnapshots(_) => self.delete_snapshots_event(),
+            Body::SetCopies(set) => Self::set_copies_event(set),
+            Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_move_barrier() => return None,
+            Body::EndCut(_) => self.end_barrier_event(),
+            Body::BeginMove(_) | Body::AdvanceMove(_) => self.volume_move_event(None)?,
+            Body::AbandonMove(abandon) => self.volume_move_event(Some(&abandon.why))?,
+            Body::AbandonCut(abandon) => self.abandon_barrier_event(abandon),
+            Body::CloneSnapshot(clone) => Self::clone_snapshot_event(clone),
+            Body::UndeleteVolume(undelete) => Self::undelete_volume_event(undelete),
+            Body::ThawSnapshot(thaw) => Self::thaw_snapshot_event(thaw),
+            Body::ProtectSnapshot(protect) => Self::protect_snapshot_event(protect),
+            Body::SetPolicy(set) => Self::set_policy_event(set),
+            Body::DeletePolicy(delete) => Self::delete_policy_event(delete),
+            Body::FollowPolicy(follow) => Self::assign_policy_event(follow),
+            Body::RunTick(run) => self.run_tick_event(run),
+            Body::CreateVolume(create) => Self::create_volume_event(create),
+            Body::ResizeVolume(resize) => Self::resize_volume_event(resize),
+            Body::RewrapKeys(_) => self.rewrap_keys_event(),
+            Body::MapVolume(map) => Self::map_volume_event(map),
+            Body::LimitMapping(limit) => Self::limit_mapping_event(limit),
+            Body::MapVolumeIf(map) => Self::map_volume_event(&self.without_conditions(map)),
+            Body::SetAccessLimit(set) => Self::set_access_limit_event(set),
+            Body::SetLabels(set) => Self::set_labels_event(set),
+            Body::UnmapVolume(unmap) => Self::unmap_volume_event(unmap),
+            Body::ApproveSdc(approve) => Self::approve_sdc_event(approve),
+            Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs_event(reconfigure),
+            Body::MoveCopies(moves) => self.move_replicas_event(moves),
+            Body::MoveLeads(moves) => self.transfer_primaries_event(moves),
+            Body::Drain(drain) => Self::drain_event(drain),
+            Body::Rebalance(rebalance) => Self::rebalance_event(rebalance),
+            Body::EnterMaintenance(enter) => self.enter_maintenance_event(enter),
+            Body::ExitMaintenance(exit) => Self::exit_maintenance_event(exit),
+            Body::JudgeDisk(judge) => Self::disk_slow_event(judge),
+            Body::DoubleGroups(double) => self.split_pgs_event(double),
+            Body::SetRebuildPolicy(set) => Self::set_rebuild_policy_event(set),
+            Body::StartScrub(start) => Self::start_scrub_event(start),
+            Body::EndScrub(end) => self.end_scrub_event(end),
+            Body::NoteDevice(note) => self.device_faults_event(note),
+            Body::SdsLost(lost) => self.sds_lost_event(lost),
+            Body::SdsReturned(returned) => self.sds_returned_event(returned),
+            Body::JudgeSds(judge) => self.sds_verdicts_event(judge)?,
+            Body::NoteBadTokens(note) => self.rejected_tokens_event(note)?,
+            Body::RecordMdms(record) => Self::record_mdms_event(record),
+            Body::EndRecovery(end) => self.end_recovery_event(end),
+            Body::RotateSecret(_) => self.rotate_secret_event(),
+            Body::SignWithSecret(sign) => Self::sign_with_secret_event(sign),
+            Body::DropSecret(drop) => Self::drop_secret_event(drop),
+            Body::HoldEvictions(hold) => Self::hold_evictions_event(hold),
+            Body::CreateUser(create) => Self::create_user_event(create),
+            Body::ChangeUser(change) => Self::change_user_event(change),
+            Body::DeleteUser(delete) => Self::delete_user_event(delete),
+            Body::OpenLogin(open) => self.open_login_event(open),
+            Body::EndLogins(end) => self.end_logins_event(end),
+            Body::CreateKey(create) => Self::create_key_event(create),
+            Body::DeleteKey(delete) => Self::delete_key_event(delete),
+            Body::CloseAccess(close) => Self::authentication_required_event(close),
+            Body::MakeAuthority(make) => Self::create_ca_event(make),
+            Body::DropAuthority(drop) => Self::drop_ca_event(drop),
+            Body::CreateJoinToken(create) => Self::create_join_token_event(create),
+            Body::DeleteJoinToken(_) => Self::delete_join_token_event(),
+            Body::Join(join) => self.join_event(join),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Audit events for the recovery that follows a restore from backup.
 
-use super::{Deed, labels::counted};
+use super::{AuditEvent, labels::counted};
 use crate::{
     command::proto,
     state::{
@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl State {
-    pub(in crate::state::apply) fn report_groups_deed(&self, report: &proto::ReportGroups) -> Deed {
+    pub(in crate::state::apply) fn report_pgs_event(&self, report: &proto::ReportGroups) -> AuditEvent {
         let object = format!("sds {}", report.sds);
         let too_late = self.reported_too_late(report);
         if !too_late.is_empty() {
@@ -21,18 +21,20 @@ impl State {
                 report.device_id,
                 listed(&too_late)
             );
-            return Deed::new("cluster.report", object.clone(), what).by(object).severe(Severity::Critical);
+            return AuditEvent::new("cluster.report", object.clone(), what)
+                .by(object)
+                .with_severity(Severity::Critical);
         }
-        let what = match self.doubled_words() {
+        let what = match self.describe_pg_splits() {
             Some(doubled) => {
                 format!("device {} reported a change made after the backup: {doubled}", report.device_id)
             }
             None => format!("device {} reported its state from before the restore", report.device_id),
         };
-        Deed::new("cluster.report", object.clone(), what).by(object)
+        AuditEvent::new("cluster.report", object.clone(), what).by(object)
     }
 
-    pub(in crate::state::apply) fn end_recovery_deed(&self, end: &proto::EndRecovery) -> Deed {
+    pub(in crate::state::apply) fn end_recovery_event(&self, end: &proto::EndRecovery) -> AuditEvent {
         let how = match end.without.as_slice() {
             [] => String::new(),
             names => format!(" without {}: data and changes that only they had are lost", names.join(", ")),
@@ -41,8 +43,8 @@ impl State {
             0 => String::new(),
             count => format!("; no server has data for {}", counted(count, "volume")),
         };
-        let what = format!("recovery from the backup ended{how}{}{empty}", self.dropped_reports());
+        let what = format!("recovery from the backup ended{how}{}{empty}", self.describe_dropped_reports());
         let severity = if end.without.is_empty() { Severity::Warning } else { Severity::Critical };
-        Deed::new("cluster.end-recovery", "cluster", what).severe(severity)
+        AuditEvent::new("cluster.end-recovery", "cluster", what).with_severity(severity)
     }
 }

@@ -11,7 +11,7 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use pflex_common::certificate::{Member, Part};
+use pflex_common::certificate::{ProcessIdentity, ProcessRole};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PoolId, Revision, SdsId, VolumeId},
     pb,
@@ -19,8 +19,8 @@ use pflex_proto::{
 use prost::Message as _;
 
 use super::{
-    Context, Effect, Refusal,
-    audit::{Deed, labels::counted},
+    CommandRejection, Context, Effect,
+    audit::{AuditEvent, labels::counted},
     done,
     double::listed,
     validate,
@@ -72,9 +72,9 @@ impl State {
     }
 
     /// Returns a provisional name for a certificate holder that may be a server added after the backup.
-    pub fn name_of_newer_server(&self, member: &Member) -> Option<String> {
+    pub fn name_of_newer_server(&self, member: &ProcessIdentity) -> Option<String> {
         let id = SdsId(member.id.try_into().ok()?);
-        (member.part == Part::Sds && self.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
+        (member.role == ProcessRole::Sds && self.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
     }
 
     /// Stores a part of a catalog, and adopts the catalog with its last part.
@@ -84,7 +84,7 @@ impl State {
         let is_for_this = |it: &&Cluster| it.catalogs.is_some() && it.generation == ClusterGeneration(part.generation);
         let Some(cluster) = self.cluster().filter(is_for_this) else {
             let what = format!("the cluster does not accept catalogs for generation {}", part.generation);
-            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         };
         let (revision, index) = (Revision(part.revision), part.index);
         if revision <= cluster.revision_of_backup {
@@ -107,7 +107,7 @@ impl State {
         let received = if continues { self.catalog_parts.len() } else { 0 };
         if is_taken || index as usize > received {
             let what = "another server is uploading its catalog; try again later";
-            return Err(Refusal::new(ErrorCode::InUse, object, what));
+            return Err(CommandRejection::new(ErrorCode::InUse, object, what));
         }
         if !continues {
             self.take_catalog_parts();
@@ -125,7 +125,10 @@ impl State {
                 let what = format!("its catalog cannot be used: {why}; changes since the backup may be missing");
                 (what, Severity::Critical)
             });
-            self.put_event(context, Deed::new("cluster.catalog", object.clone(), what).by(object).severe(severity));
+            self.put_event(
+                context,
+                AuditEvent::new("cluster.catalog", object.clone(), what).by(object).with_severity(severity),
+            );
         }
         done(0_u64)
     }
@@ -151,7 +154,7 @@ impl State {
         }
         let mut trial = self.clone();
         trial.merge_catalog(context, &catalog)?;
-        trial.follow_changes(context);
+        trial.update_derived_state(context);
         trial.check()?;
         let too_late = self.merge_catalog(context, &catalog)?;
         let (pools, volumes) = (counted(catalog.pools.len(), "pool"), counted(catalog.volumes.len(), "volume"));
@@ -204,7 +207,7 @@ impl State {
         ] {
             *id = short.max(*id);
         }
-        for id in [&mut ids.volume.0, &mut ids.cut.0] {
+        for id in [&mut ids.volume.0, &mut ids.barrier.0] {
             *id = long.max(*id);
         }
         self.config.put(ConfigRow::Counters(counters));

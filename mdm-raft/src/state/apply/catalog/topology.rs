@@ -19,13 +19,13 @@ use crate::state::{
     State,
     apply::{
         Context,
-        recovery::{devices_first, leave_behind},
+        recovery::{in_sync_devices_first, invalidate_incarnation},
         validate,
     },
     limits::{MAX_COPIES, MAX_PGS_PER_POOL},
     model::{
-        Component, Device, Domain, FaultSet, GroupReports, Kind, KnownConfig, Losses, Pg, Pool, Registration, Sdc, Sds,
-        ServingSet, WritePolicy,
+        Component, Device, Domain, FailureHistory, FaultSet, Kind, KnownConfig, Pg, PgReports, Pool, Registration, Sdc,
+        Sds, ServingSet, WritePolicy,
     },
 };
 
@@ -35,7 +35,7 @@ impl State {
         let owners = self.adopt_devices(context, adoption)?;
         self.adopt_servers(adoption, &owners)?;
         self.adopt_domains(adoption)?;
-        self.adopt_groups(context, adoption)?;
+        self.adopt_pgs(context, adoption)?;
         if adoption.recovering {
             self.adopt_clients(adoption)?;
         }
@@ -49,7 +49,7 @@ impl State {
         for id in adoption.pools.iter().filter(|id| !pools.contains_key(id) && adoption.predates(id.get())) {
             for pg in self.pgs_of(*id).map(|pg| pg.id).collect::<Vec<_>>() {
                 self.pgs.remove(pg);
-                self.group_reports.remove(pg);
+                self.pg_reports.remove(pg);
             }
             self.pools.remove(*id);
         }
@@ -63,16 +63,16 @@ impl State {
             let row = Pool {
                 id,
                 domain: pool.domain,
-                name: claim_name(&mut taken, checked(&pool.name)?, id.get()),
+                name: claim_name(&mut taken, checked_name(&pool.name)?, id.get()),
                 copies: pool.copies,
                 // A device may have reported a later PG split.
                 pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
                 first_pg_count: pool.first_pg_count,
                 write_policy: if pool.writeback { WritePolicy::Writeback } else { WritePolicy::Sync },
                 used: before.is_some_and(|it| it.used),
-                left_alone: before.is_some_and(|it| it.left_alone),
-                filling: None,
-                no_place: None,
+                rebalance_cancelled: before.is_some_and(|it| it.rebalance_cancelled),
+                fullness: None,
+                placement_problem: None,
                 frozen: BTreeMap::new(),
                 rebuild: pool.rebuild,
                 scrub: before.and_then(|it| it.scrub),
@@ -101,7 +101,7 @@ impl State {
                 return Err(format!("its device {} has a different UUID than the cluster's", device.id));
             }
             if row.pool != device.pool {
-                (row.pool, row.draining, row.lent, row.owed) = (device.pool, None, false, false);
+                (row.pool, row.draining, row.drain_is_temporary, row.needs_refill) = (device.pool, None, false, false);
             }
             if row.awaited && row.incarnation < device.incarnation {
                 // The device may have been reset since the backup, which restarts its journal.
@@ -134,14 +134,14 @@ impl State {
         };
         for id in self.sds.values().filter(is_obsolete).map(|sds| sds.id).collect::<Vec<_>>() {
             self.sds.remove(id);
-            self.forget_component(Component { kind: Kind::Sds, id: id.get() });
+            self.remove_component_rows(Component { kind: Kind::Sds, id: id.get() });
         }
         servers.retain(|id, _| adoption.recovering || (owners.contains(id) && !self.sds.contains(*id)));
         let others = self.sds.values().filter(|sds| !servers.contains_key(&sds.id));
         let mut taken = others.flat_map(|sds| sds.former_name.iter().chain([&sds.name])).cloned().collect();
         let mut rows = Vec::new();
         for (id, sds) in servers {
-            let name = claim_name(&mut taken, checked(&sds.name)?, id.get());
+            let name = claim_name(&mut taken, checked_name(&sds.name)?, id.get());
             let (domain, fault_set) =
                 (DomainId(sds.domain_id), Some(FaultSetId(sds.fault_set_id)).filter(|it| it.0 != 0));
             rows.push(match self.sds.get(id).cloned() {
@@ -191,7 +191,7 @@ impl State {
         let mut taken =
             self.domains.values().filter(|it| !domains.contains_key(&it.id)).map(|it| it.name.clone()).collect();
         for (id, name) in domains {
-            self.domains.put(Domain { id, name: claim_name(&mut taken, checked(name)?, id.get()) });
+            self.domains.put(Domain { id, name: claim_name(&mut taken, checked_name(name)?, id.get()) });
         }
         let mut taken = self.fault_sets.values().map(|set| set.name.clone()).collect();
         let sets: BTreeMap<_, _> = self.sds.values().filter_map(|sds| Some((sds.fault_set?, sds.domain))).collect();
@@ -204,7 +204,7 @@ impl State {
         Ok(())
     }
 
-    fn adopt_groups(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<(), String> {
+    fn adopt_pgs(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<(), String> {
         let configs = adoption.catalog.pgs.iter().map(|pg| PgConfig::try_from(pg).map(|config| (config.pg, config)));
         let configs: BTreeMap<_, _> = configs.collect::<Result<_, _>>().map_err(|why| why.to_string())?;
         let generation = ClusterGeneration(adoption.catalog.cluster_generation);
@@ -214,12 +214,12 @@ impl State {
             for index in 0..self.pools.get(PoolId(pool.id)).map_or(0, |pool| pool.pg_count) {
                 let Some(config) = configs.get(&id(index % pool.pg_count)) else { continue };
                 // After a split, the reports of a placement group hold for both halves.
-                let reported = self.group_reports.get(id(index.checked_rem(placed).unwrap_or(index)));
+                let reported = self.pg_reports.get(id(index.checked_rem(placed).unwrap_or(index)));
                 let by = reported.map(|row| row.by.clone()).unwrap_or_default();
                 let PgConfig { epoch, primary, in_sync, replicas, volatility, .. } = config.clone();
                 let base = KnownConfig { generation, epoch, primary, in_sync, replicas, volatility, served: false };
-                self.pgs.put(self.closed_group(context, id(index), &base, pool.copies as usize));
-                self.group_reports.put(GroupReports { pg: id(index), base: Some(base), by });
+                self.pgs.put(self.pg_without_primary(context, id(index), &base, pool.copies as usize));
+                self.pg_reports.put(PgReports { pg: id(index), base: Some(base), by });
             }
         }
         Ok(())
@@ -227,18 +227,19 @@ impl State {
 
     /// Builds a placement group without a primary, with an epoch above all those of the lost cluster. A replica move
     /// that was in progress is dropped.
-    fn closed_group(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
-        let mut replicas = self.apart(id.pool, devices_first(&known.in_sync, &known.replicas));
+    fn pg_without_primary(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
+        let mut replicas =
+            self.in_distinct_fault_domains(id.pool, in_sync_devices_first(&known.in_sync, &known.replicas));
         replicas.truncate(copies);
         let member = |member: &Member| {
-            let present = self.present_life(member.device).filter(|_| replicas.contains(&member.device))?;
+            let present = self.current_member(member.device).filter(|_| replicas.contains(&member.device))?;
             Some(Member { incarnation: member.incarnation.min(present.incarnation), ..present })
         };
         let mut in_sync: Vec<Member> = known.in_sync.iter().filter_map(member).collect();
         if !self.is_recovering() {
             // A registered device would serve at once, so invalidate its membership until the pool is reopened.
             let is_registered = |it: &&mut Member| self.devices.get(it.device).is_some_and(|device| !device.awaited);
-            in_sync.iter_mut().filter(is_registered).for_each(leave_behind);
+            in_sync.iter_mut().filter(is_registered).for_each(invalidate_incarnation);
         }
         let before = self.pgs.get(id).map(|pg| (pg.config.epoch.next(), pg.config.volatility)).unwrap_or_default();
         let config = ServingSet {
@@ -247,8 +248,8 @@ impl State {
             in_sync,
             volatility: VolatilityId(known.volatility.get().saturating_add(Self::RESTORE_SKIP)).max(before.1),
         };
-        let (holders, forgot) = (Vec::new(), BTreeSet::new());
-        Pg { id, replicas, config, since: context.revision, forced: false, leaving: None, holders, forgot }
+        let (holders, lost_unflushed) = (Vec::new(), BTreeSet::new());
+        Pg { id, replicas, config, since: context.revision, forced: false, leaving: None, holders, lost_unflushed }
     }
 
     fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
@@ -261,13 +262,13 @@ impl State {
         };
         for id in self.sdcs.values().filter(is_obsolete).map(|sdc| sdc.id).collect::<Vec<_>>() {
             self.sdcs.remove(id);
-            self.forget_component(Component { kind: Kind::Sdc, id: id.get() });
+            self.remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
         }
         let others = self.sdcs.values().filter(|sdc| !clients.contains_key(&sdc.id));
         let mut taken = others.flat_map(|sdc| sdc.former_name.iter().chain([&sdc.name])).cloned().collect();
         let mut rows = Vec::new();
         for (id, sdc) in clients {
-            let name = claim_name(&mut taken, checked(&sdc.name)?, id.get());
+            let name = claim_name(&mut taken, checked_name(&sdc.name)?, id.get());
             let (registration, former_name) = match self.sdcs.get(id).cloned() {
                 Some(row) => (row.registration, row.former_name.or(Some(row.name))),
                 None => (None, None),
@@ -281,7 +282,7 @@ impl State {
     }
 }
 
-fn checked(name: &str) -> Result<&str, String> {
+fn checked_name(name: &str) -> Result<&str, String> {
     validate::name("object", name).map(|_| name).map_err(|refusal| refusal.what)
 }
 
@@ -296,17 +297,17 @@ fn awaited_device(context: Context, device: &DeviceInfo) -> Device {
         // Placeholder until the device registers with its path.
         path: format!("disk {}", device.uuid),
         alive: false,
-        losses: Losses::default(),
+        failures: FailureHistory::default(),
         awaited: true,
         reported_by: None,
-        lost_at: Some(context.log_time),
+        down_since: Some(context.log_time),
         slow: None,
         faults: None,
         draining: None,
-        lent: false,
-        owed: false,
+        drain_is_temporary: false,
+        needs_refill: false,
         journal_groups: 0,
-        no_room: None,
+        out_of_space: None,
         refused: None,
     }
 }

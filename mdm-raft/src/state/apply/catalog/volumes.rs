@@ -12,7 +12,7 @@ use pflex_proto::{
 use super::{Adoption, claim_name};
 use crate::state::{
     State,
-    apply::{Context, trees::known_volume},
+    apply::{Context, trees::decode_reported_volume},
     layers::skip_after_restore,
     model::{Access, Mapping, Protection, Volume, VolumeTree},
 };
@@ -22,15 +22,15 @@ impl State {
     /// without this catalog.
     pub(super) fn adopt_volumes(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<Vec<String>, String> {
         let catalog = adoption.catalog;
-        let trees = catalog.trees.iter().map(|tree| Ok((VtreeId(tree.id), tree_of(tree)?)));
+        let trees = catalog.trees.iter().map(|tree| Ok((VtreeId(tree.id), decode_tree(tree)?)));
         let mut trees: BTreeMap<_, _> = trees.collect::<Result<_, String>>()?;
-        let unaccounted = self.accounts_of_volumes().map(|(_, ids)| ids.to_vec()).unwrap_or_default();
+        let unaccounted = self.volume_id_accounting().map(|(_, ids)| ids.to_vec()).unwrap_or_default();
         let present: BTreeSet<VtreeId> = self.volumes.values().map(|volume| volume.vtree).collect();
         let (mut adopted, mut left, mut too_late) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
         for raw in &catalog.volumes {
             let (id, pool) = (VtreeId(raw.vtree_id), PoolId(raw.pool_id));
             let plain = VolumeTree { id, pool, changed: Revision(0), layers: Tree::new(), moving: None };
-            let volume = known_volume(trees.get(&id).unwrap_or(&plain), raw.clone())?;
+            let volume = decode_reported_volume(trees.get(&id).unwrap_or(&plain), raw.clone())?;
             let before = self.volumes.get(volume.id);
             let is_open = adoption.pools.contains(&pool) && before.is_none_or(|it| adoption.pools.contains(&it.pool));
             // A volume tree that the cluster never knew replaces nothing, so it is adopted even into a pool in service.
@@ -86,7 +86,7 @@ impl State {
     ) {
         let others = self.volumes.values().filter(|volume| !adopted.contains_key(&volume.id));
         let mut taken: BTreeSet<String> = others.map(|volume| volume.name.clone()).collect();
-        taken.extend(self.cuts.values().flat_map(|cut| &cut.volumes).map(|one| one.name.clone()));
+        taken.extend(self.barriers.values().flat_map(|barrier| &barrier.volumes).map(|one| one.name.clone()));
         // After the recovery the mappings of a known volume may have been revoked, so they stay as they are.
         let remapped: BTreeSet<VolumeId> =
             adopted.keys().copied().filter(|id| adoption.recovering || !self.volumes.contains(*id)).collect();
@@ -105,7 +105,7 @@ impl State {
             let is_unchanged =
                 |it: &Protection| volume.protected.is_some_and(|new| new.until_wall_ms == it.until_wall_ms);
             let unchanged = before.and_then(|before| before.protected).filter(is_unchanged);
-            let protected = unchanged.or(volume.protected.map(|it| by_wall_clock(context, it)));
+            let protected = unchanged.or(volume.protected.map(|it| rebase_protection(context, it)));
             let name = claim_name(&mut taken, &volume.name, id.get());
             self.pools.update(volume.pool, |pool| pool.used = true);
             self.volumes.put(Volume { name, epoch, policy, protected, ..volume });
@@ -122,7 +122,7 @@ impl State {
 }
 
 /// Decodes a volume tree. A migration that was in flight is abandoned: its volumes are intact in their old tree.
-fn tree_of(raw: &pb::Tree) -> Result<VolumeTree, String> {
+fn decode_tree(raw: &pb::Tree) -> Result<VolumeTree, String> {
     let layers = Tree::try_from(raw).map_err(|why| why.to_string())?;
     Ok(VolumeTree {
         id: VtreeId(raw.id),
@@ -135,7 +135,7 @@ fn tree_of(raw: &pb::Tree) -> Result<VolumeTree, String> {
 
 /// Recomputes a protection deadline from the wall clock. The restore rewound log time, so the old deadline would extend
 /// the protection by the age of the backup.
-fn by_wall_clock(context: Context, protection: Protection) -> Protection {
+fn rebase_protection(context: Context, protection: Protection) -> Protection {
     let left_ms = protection.until_wall_ms.saturating_sub(context.wall_time_ms);
     Protection { until: LogTime(context.log_time.get().saturating_add(left_ms)), ..protection }
 }

@@ -15,7 +15,7 @@ use super::super::{
 use crate::{
     command::{Body, proto},
     state::{
-        DeviceFacts, PoolSpace, Room,
+        DeviceReports, DeviceSpace, PoolSpace,
         model::{Device, Pool},
     },
 };
@@ -117,7 +117,7 @@ impl Cluster {
     }
 
     /// In-sync replicas have everything, and those that are being backfilled half of it.
-    pub(super) fn facts(&mut self) -> DeviceFacts {
+    pub(super) fn reports(&mut self) -> DeviceReports {
         for pg in self.world.state.all_pgs() {
             let bytes = self.bytes_of(pg.id);
             for device in pg.replicas.iter().filter(|id| self.world.state.device(**id).unwrap().alive) {
@@ -126,14 +126,14 @@ impl Cluster {
             }
         }
         let devices = || self.world.state.all_devices().filter(|device| device.alive);
-        DeviceFacts {
-            rooms: devices().map(|device| (device.id, self.room(device))).collect(),
+        DeviceReports {
+            spaces: devices().map(|device| (device.id, self.device_space(device))).collect(),
             counts: devices().map(|device| (device.id, Arc::new(self.count(device)))).collect(),
         }
     }
 
     pub(super) fn space(&mut self, pool: &str) -> PoolSpace {
-        let facts = self.facts();
+        let facts = self.reports();
         self.world.state.pool_space(self.pool(pool), &facts)
     }
 
@@ -141,14 +141,14 @@ impl Cluster {
         self.stored.get(&device.id).into_iter().flatten()
     }
 
-    fn room(&self, device: &Device) -> Room {
+    fn device_space(&self, device: &Device) -> DeviceSpace {
         let used = |device| self.stored_on(device).map(|(_, bytes)| bytes).sum::<u64>();
         let used = match self.planted {
             Some(Bug::MixesPools) => self.world.state.devices_of(device.sds).map(used).sum::<u64>() / 2,
             _ => used(device),
         };
         let of = if self.planted == Some(Bug::ForgetsSpare) { device.capacity.get() } else { for_clients(device) };
-        Room { free: ByteCount(of.saturating_sub(used)), of: ByteCount(of), used: ByteCount(used) }
+        DeviceSpace { free: ByteCount(of.saturating_sub(used)), usable: ByteCount(of), used: ByteCount(used) }
     }
 
     fn count(&self, device: &Device) -> DeviceCensus {

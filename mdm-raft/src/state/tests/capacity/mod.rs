@@ -9,7 +9,7 @@ use pflex_proto::ids::{ByteCount, DeviceId};
 
 use self::cluster::{Cluster, MIB};
 use super::{
-    cuts::take,
+    cuts::take_snapshots,
     leader::settle,
     relocation::begin_move,
     snapshots::{clone, delete_volume, volume},
@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     command::{Body, proto},
-    state::{DeviceFacts, Operation, model::Fullness},
-    upkeep::leads::Looks,
+    state::{DeviceReports, Operation, model::Fullness},
+    upkeep::leads::BalancerState,
 };
 
 /// Three servers with 180 MiB for clients in pool `p`, and 900 MiB in pool `q`.
@@ -27,7 +27,7 @@ fn three() -> Cluster {
 }
 
 fn refusal(cluster: &mut Cluster, operation: Operation<'_>) -> String {
-    let facts = cluster.facts();
+    let facts = cluster.reports();
     cluster.world.state.admit(operation, &facts).err().map(|why| why.to_string()).unwrap_or_default()
 }
 
@@ -36,7 +36,7 @@ fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
 }
 
 /// What servers of release 0.3.0 would have reported.
-fn as_of_older_servers(mut facts: DeviceFacts) -> DeviceFacts {
+fn as_of_older_servers(mut facts: DeviceReports) -> DeviceReports {
     for count in facts.counts.values_mut().map(Arc::make_mut) {
         (count.pool_pg_count, count.other_blocks) = (0, 0);
         count.allocations.clear();
@@ -61,8 +61,8 @@ fn a_pool_is_full_by_its_own_devices() {
     let mut cluster = three();
     cluster.write("p", 0..245);
     let [p, q] = ["p", "q"].map(|pool| cluster.space(pool));
-    assert_eq!((p.used.get() / MIB, p.filling.map(|filling| filling.stage)), (245, Some(Fullness::NearlyFull)));
-    assert_eq!((q.used, q.filling), (ByteCount(0), None));
+    assert_eq!((p.used.get() / MIB, p.fullness.map(|filling| filling.stage)), (245, Some(Fullness::NearlyFull)));
+    assert_eq!((q.used, q.fullness), (ByteCount(0), None));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn used_stays_and_capacity_follows_when_a_server_is_lost_and_rebuilt() {
     cluster.world.ok(lost(3, 3));
     assert_eq!(mib(&mut cluster), [100, 270], "the server may come back");
     cluster.world.now += 3_600_000;
-    settle(&mut cluster.world, &mut Looks::default());
+    settle(&mut cluster.world, &mut BalancerState::default());
     assert_eq!(mib(&mut cluster), [100, 180]);
     assert_eq!(cluster.space("p").left.unwrap().writable.get() / MIB, 80);
 }
@@ -86,17 +86,17 @@ fn used_stays_and_capacity_follows_when_a_server_is_lost_and_rebuilt() {
 fn used_is_the_count_of_the_primaries_plus_what_was_written_since() {
     let mut cluster = three();
     cluster.write("p", 0..100);
-    let mut facts = cluster.facts();
+    let mut facts = cluster.reports();
     let pg = cluster.world.state.all_pgs().find(|pg| cluster.data.keys().any(|(id, _)| *id == pg.id)).unwrap();
     let secondary = *pg.replicas.iter().find(|device| Some(**device) != pg.config.primary).unwrap();
     let count = Arc::make_mut(facts.counts.get_mut(&secondary).unwrap());
     *count.replica_blocks.get_mut(&pg.id.index.get()).unwrap() -= 128;
-    facts.rooms.get_mut(&secondary).unwrap().used.0 -= MIB / 2;
+    facts.spaces.get_mut(&secondary).unwrap().used.0 -= MIB / 2;
     assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &facts).used.get(), 100 * MIB);
 
-    let counts = cluster.facts().counts;
+    let counts = cluster.reports().counts;
     cluster.write("p", 100..130);
-    let facts = DeviceFacts { counts, ..cluster.facts() };
+    let facts = DeviceReports { counts, ..cluster.reports() };
     assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &facts).used.get(), 130 * MIB);
 }
 
@@ -104,7 +104,7 @@ fn used_is_the_count_of_the_primaries_plus_what_was_written_since() {
 fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
     let mut cluster = three();
     cluster.write("q", 0..400);
-    let facts = as_of_older_servers(cluster.facts());
+    let facts = as_of_older_servers(cluster.reports());
     let state = &cluster.world.state;
     assert_eq!(state.pool_space(cluster.pool("q"), &facts).used.get() / MIB, 400);
     assert!(state.allocations(state.all_volumes(), &facts).is_empty());
@@ -112,7 +112,7 @@ fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
     assert!(refusal.unwrap_err().to_string().contains("it needs 400 MiB"));
 
     cluster.world.ok(lost(3, 3));
-    let facts = as_of_older_servers(cluster.facts());
+    let facts = as_of_older_servers(cluster.reports());
     let estimate = cluster.world.state.pool_space(cluster.pool("q"), &facts).used.get() / MIB;
     assert!((380..=420).contains(&estimate), "{estimate}");
 }
@@ -120,9 +120,9 @@ fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
 #[test]
 fn a_pool_is_not_measured_until_every_device_has_reported() {
     let mut cluster = three();
-    let mut facts = cluster.facts();
+    let mut facts = cluster.reports();
     assert!(cluster.world.state.pool_space(cluster.pool("p"), &facts).is_measured);
-    facts.rooms.remove(&DeviceId(1));
+    facts.spaces.remove(&DeviceId(1));
     facts.counts.remove(&DeviceId(1));
     let state = &cluster.world.state;
     assert_eq!(["p", "q"].map(|pool| state.pool_space(cluster.pool(pool), &facts).is_measured), [false, true]);
@@ -135,11 +135,11 @@ fn a_pool_is_not_measured_until_every_device_has_reported() {
 #[test]
 fn snapshots_count_with_their_volume_until_it_is_deleted() {
     let mut cluster = three();
-    take(&mut cluster.world, &[("p", "s")]);
+    take_snapshots(&mut cluster.world, &[("p", "s")]);
     cluster.world.ok(clone("p@s", "c"));
     [("p", 0..10), ("p@s", 10..14), ("c", 14..15)].into_iter().for_each(|(name, chunks)| cluster.write(name, chunks));
     let allocated = |cluster: &mut Cluster, name: &str| {
-        let (facts, volume) = (cluster.facts(), volume(&cluster.world, name));
+        let (facts, volume) = (cluster.reports(), volume(&cluster.world, name));
         cluster.world.state.allocations([volume].into_iter(), &facts)[&volume.id]
             .allocated
             .map(|bytes| bytes.get() / MIB)
@@ -150,7 +150,7 @@ fn snapshots_count_with_their_volume_until_it_is_deleted() {
 }
 
 #[test]
-fn what_takes_space_away_is_refused_with_both_figures() {
+fn removing_needed_capacity_is_rejected_with_both_figures() {
     let mut cluster = three();
     let operations = [
         (Operation::SetCopies { pool: "p", copies: 3 }, "with 3 copies its capacity would be 180 MiB"),
@@ -172,7 +172,7 @@ fn what_takes_space_away_is_refused_with_both_figures() {
 }
 
 #[test]
-fn a_move_needs_room_for_the_snapshots_and_for_moves_in_progress() {
+fn a_move_needs_space_for_snapshots_and_moves_in_progress() {
     let mut cluster = three();
     let other = proto::CreateVolume { name: "other".into(), pool: "q".into(), size_bytes: MIB, ..Default::default() };
     cluster.world.ok(Body::CreateVolume(other));
@@ -180,7 +180,7 @@ fn a_move_needs_room_for_the_snapshots_and_for_moves_in_progress() {
     cluster.write("other", 0..100);
     assert_eq!([move_refusal(&mut cluster, "q", "p"), move_refusal(&mut cluster, "other", "p")], ["", ""]);
 
-    take(&mut cluster.world, &[("q", "s")]);
+    take_snapshots(&mut cluster.world, &[("q", "s")]);
     cluster.write("q@s", 200..300);
     let refusal = move_refusal(&mut cluster, "q", "p");
     assert!(refusal.starts_with("volume q: it needs 300 MiB with its snapshots, and pool p has 2"), "{refusal}");

@@ -5,13 +5,15 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    super::{cuts::take, leader::lead, rebuilds::fill_all, snapshots::volume, world::lost},
+    super::{
+        cuts::take_snapshots, leader::run_planner, rebuilds::complete_all_resyncs, snapshots::volume, world::lost,
+    },
     cluster::{Bug, Cluster, MIB, POOLS},
 };
 use crate::{
     command::{Body, proto},
     testing::{Seeds, rng},
-    upkeep::leads::Looks,
+    upkeep::leads::BalancerState,
 };
 
 const STEPS: u64 = 20;
@@ -47,15 +49,15 @@ fn run(seed: u64, planted: Option<Bug>) -> Result<(), String> {
     let servers: Vec<_> = (0..3 + seed as usize % 4).map(server).collect();
     let mut cluster = Cluster::new(1 << random.random_range(3..=5), &servers);
     cluster.planted = planted;
-    let mut looks = Looks::default();
+    let mut planner_state = BalancerState::default();
     for number in 0..STEPS {
-        step(&mut cluster, &mut looks, &mut random, number);
+        step(&mut cluster, &mut planner_state, &mut random, number);
         POOLS.iter().try_for_each(|pool| check_used(&mut cluster, pool))?;
     }
     POOLS.iter().try_for_each(|pool| check_left(&mut cluster, pool, VtreeId(random.random())))
 }
 
-fn step(cluster: &mut Cluster, looks: &mut Looks, random: &mut ChaCha8Rng, number: u64) {
+fn step(cluster: &mut Cluster, planner_state: &mut BalancerState, random: &mut ChaCha8Rng, number: u64) {
     let pool = *POOLS.choose(random).unwrap();
     let (first, world) = (number << 10, &mut cluster.world);
     world.now += 3_600_000;
@@ -66,7 +68,7 @@ fn step(cluster: &mut Cluster, looks: &mut Looks, random: &mut ChaCha8Rng, numbe
         4 => cluster.data.retain(|_, _| random.random_bool(0.8)),
         5 => {
             let name = format!("s{number}");
-            take(world, &[(pool, &name)]);
+            take_snapshots(world, &[(pool, &name)]);
             cluster.write(&format!("{pool}@{name}"), first..first + random.random_range(1..50));
         }
         6 => {
@@ -76,24 +78,24 @@ fn step(cluster: &mut Cluster, looks: &mut Looks, random: &mut ChaCha8Rng, numbe
                 devices.map(|device| proto::DeviceLife { device_id: device.id.get(), incarnation: 1 }).collect();
             if !world.state.sds(SdsId(server.into())).unwrap().alive {
                 let process_id = vec![server; 16];
-                world.say(Body::SdsReturned(proto::SdsReturned { sds_id: server.into(), devices, process_id }));
+                world.apply(Body::SdsReturned(proto::SdsReturned { sds_id: server.into(), devices, process_id }));
             } else if world.state.all_pgs().all(|pg| pg.config.in_sync.len() > 1) {
                 world.ok(lost(server, server));
             }
         }
-        7 | 8 => (0..2).for_each(|_| _ = lead(world, looks)),
-        9 => fill_all(world),
+        7 | 8 => (0..2).for_each(|_| _ = run_planner(world, planner_state)),
+        9 => complete_all_resyncs(world),
         10 => cluster.delete_stale_replicas(),
         // Refused while replicas move, or while a fault domain is lost.
-        _ => {
-            drop(world.say(Body::SetCopies(proto::SetCopies { pool: pool.into(), copies: random.random_range(2..=3) })))
-        }
+        _ => drop(
+            world.apply(Body::SetCopies(proto::SetCopies { pool: pool.into(), copies: random.random_range(2..=3) })),
+        ),
     }
     cluster.world.activate_all();
 }
 
 fn check_used(cluster: &mut Cluster, pool: &str) -> Result<(), String> {
-    let (facts, expected) = (cluster.facts(), cluster.bytes_in(pool));
+    let (facts, expected) = (cluster.reports(), cluster.bytes_in(pool));
     let state = &cluster.world.state;
     let used = state.pool_space(cluster.pool(pool), &facts).used.get();
     if used != expected {

@@ -16,14 +16,14 @@ use threads::{Map, Message, Thread};
 
 use super::{
     cuts::begin,
-    leads::move_leads,
+    leads::transfer_primaries,
     world::{GIB, POOL, World, create_volume, register_sds},
 };
 use crate::{
     command::{Answer, Body, proto},
-    state::model::CutId,
+    state::model::BarrierId,
     testing::{Seeds, rng},
-    upkeep::cuts::{AttemptId, Cuts, Heard, Order},
+    upkeep::cuts::{AttemptId, AttemptInput, BarrierCoordinator, Order},
 };
 
 const SERVERS: u8 = 3;
@@ -35,7 +35,7 @@ const END: u64 = 3_000 * MS;
 
 /// Injected bugs, each disabling one rule.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Planted {
+enum InjectedBug {
     Nothing,
     /// L1: writes are not paused, and enter the new layer at once.
     NoGate,
@@ -61,11 +61,11 @@ enum Event {
     /// A message from the leader.
     Order(AttemptId, Order),
     /// A message to the current leader.
-    Answer(AttemptId, Heard),
+    Answer(AttemptId, AttemptInput),
     /// A client sends its write, and retries until it is acknowledged.
     Send(usize, usize),
     Thread(DeviceId, Message),
-    Look,
+    Scan,
     Fault,
     /// An operator takes a snapshot.
     Snapshot,
@@ -73,7 +73,7 @@ enum Event {
 
 struct Simulation {
     random: ChaCha8Rng,
-    planted: Planted,
+    planted: InjectedBug,
     now: u64,
     /// Pending events, ordered by time and sequence number.
     events: BTreeMap<(u64, u64), Event>,
@@ -81,16 +81,16 @@ struct Simulation {
     world: World,
     threads: BTreeMap<DeviceId, Thread>,
     newest: Rc<Map>,
-    cuts: Cuts,
-    leads_since: Revision,
+    barriers: BarrierCoordinator,
+    leader_since: Revision,
     writes: Vec<Write>,
     /// When each barrier was requested, and when it committed.
-    taken: BTreeMap<CutId, (u64, Option<u64>)>,
+    taken: BTreeMap<BarrierId, (u64, Option<u64>)>,
     process: u8,
 }
 
 impl Simulation {
-    fn new(seed: u64, planted: Planted) -> Self {
+    fn new(seed: u64, planted: InjectedBug) -> Self {
         let mut world = World::with_sds(SERVERS);
         ["v", "w"].into_iter().for_each(|name| drop(world.ok(create_volume(name, GIB))));
         let newest = Rc::new(Map::of(&world.state));
@@ -101,17 +101,17 @@ impl Simulation {
             now: 0,
             events: BTreeMap::new(),
             happened: 0,
-            threads: threads.map(|device| (device, Thread::new(device, planted == Planted::NoGate))).collect(),
+            threads: threads.map(|device| (device, Thread::new(device, planted == InjectedBug::NoGate))).collect(),
             newest,
-            cuts: Cuts::default(),
-            leads_since: world.state.revision().next(),
+            barriers: BarrierCoordinator::default(),
+            leader_since: world.state.revision().next(),
             writes: Vec::new(),
             taken: BTreeMap::new(),
             process: 100,
             world,
         };
         simulation.send_map(0);
-        simulation.after(0, Event::Look);
+        simulation.after(0, Event::Scan);
         (0..CLIENTS).for_each(|client| simulation.next_write(client));
         for _ in 0..4 {
             let at = simulation.random.random_range(20 * MS..UNTIL);
@@ -144,15 +144,15 @@ impl Simulation {
     /// Applies a command and sends the new map to the servers.
     fn execute(&mut self, body: Body) -> Result<Answer, String> {
         self.world.now = self.world.now.max(1_000 + self.now / MS);
-        let outcome = self.world.say(body);
+        let outcome = self.world.apply(body);
         let answer = outcome.error().map_or(Ok(()), |error| Err(error.to_string()));
         if answer.is_ok() {
             self.world.activate_all();
         }
-        if self.planted == Planted::AnyPrimary {
-            let void: Vec<CutId> = self.world.state.cuts.keys().collect();
-            void.into_iter().for_each(|id| self.world.state.cuts.update(id, |cut| cut.void = None));
-            self.world.state.cuts.drain(&mut Vec::new());
+        if self.planted == InjectedBug::AnyPrimary {
+            let void: Vec<BarrierId> = self.world.state.barriers.keys().collect();
+            void.into_iter().for_each(|id| self.world.state.barriers.update(id, |barrier| barrier.void = None));
+            self.world.state.barriers.drain(&mut Vec::new());
         }
         self.newest = Rc::new(Map::of(&self.world.state));
         self.send_map(60 * MS);
@@ -177,39 +177,39 @@ impl Simulation {
                 break;
             }
             self.now = at;
-            self.happen(event);
+            self.handle(event);
         }
-        self.judge()
+        self.check_snapshots()
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Map(device, map) => self.at(device, |thread| thread.follow(map)),
+            Event::Map(device, map) => self.at(device, |thread| thread.apply_map(map)),
             Event::Order(id, Order::Prepare(sds, since)) => {
                 let device = DeviceId(sds.get());
-                if self.planted == Planted::OldMaps {
-                    self.after(100, Event::Answer(id, Heard::Prepared(sds)));
+                if self.planted == InjectedBug::OldMaps {
+                    self.after(100, Event::Answer(id, AttemptInput::Prepared(sds)));
                 } else {
                     self.at(device, |thread| thread.prepare(id, since));
                 }
             }
             Event::Order(id, Order::Close(member)) => {
-                let any_map = self.planted == Planted::OldMaps;
+                let any_map = self.planted == InjectedBug::OldMaps;
                 self.at(member.device, |thread| thread.close(id, member, any_map));
             }
             Event::Order(id, Order::Open(member)) => {
-                let lies = self.planted == Planted::GatesThatLie || self.planted == Planted::OldMaps;
+                let lies = self.planted == InjectedBug::GatesThatLie || self.planted == InjectedBug::OldMaps;
                 self.at(member.device, |thread| thread.open(id, member, lies));
             }
             Event::Answer(id, heard) => {
-                let orders = self.cuts.hear(id, heard);
+                let orders = self.barriers.handle_reply(id, heard);
                 self.order(orders);
             }
             Event::Send(client, write) => self.send(client, write),
-            Event::Thread(device, message) => self.at(device, |thread| thread.hear(message)),
-            Event::Look => {
-                self.look();
-                self.after(5 * MS, Event::Look);
+            Event::Thread(device, message) => self.at(device, |thread| thread.receive(message)),
+            Event::Scan => {
+                self.scan();
+                self.after(5 * MS, Event::Scan);
             }
             Event::Fault => self.fault(),
             Event::Snapshot => {
@@ -217,8 +217,8 @@ impl Simulation {
                 let name = format!("s{}", self.now);
                 let targets: Vec<_> = volumes.iter().map(|volume| (*volume, name.as_str())).collect();
                 let asked = self.now;
-                if let Ok(Answer::Created(cut)) = self.execute(begin(&targets)) {
-                    self.taken.insert(CutId(cut.id), (asked, None));
+                if let Ok(Answer::Created(barrier)) = self.execute(begin(&targets)) {
+                    self.taken.insert(BarrierId(barrier.id), (asked, None));
                     // Inject faults while the snapshot is being taken.
                     for _ in 0..self.random.random_range(0..4) {
                         let delay = self.random.random_range(0..100 * MS);
@@ -257,7 +257,7 @@ impl Simulation {
         if acknowledged.is_some() {
             return;
         }
-        if let Some(primary) = self.newest.groups[&pg].primary {
+        if let Some(primary) = self.newest.pgs[&pg].primary {
             let delay = self.delay();
             self.after(delay, Event::Thread(primary.device, Message::Write { client, write, volume, pg }));
         }
@@ -271,17 +271,17 @@ impl Simulation {
         }
     }
 
-    fn look(&mut self) {
-        let todo = self.cuts.look(&self.world.state, self.leads_since, LogTime(1_000 + self.now / MS));
+    fn scan(&mut self) {
+        let todo = self.barriers.poll(&self.world.state, self.leader_since, LogTime(1_000 + self.now / MS));
         self.order(todo.orders);
         for body in todo.commands {
             let ends = match &body {
-                Body::EndCut(end) => Some(AttemptId { cut: CutId(end.cut_id), attempt: end.attempt }),
+                Body::EndCut(end) => Some(AttemptId { barrier: BarrierId(end.cut_id), attempt: end.attempt }),
                 _ => None,
             };
             match (self.execute(body), ends) {
-                (Ok(_), Some(id)) => self.taken.entry(id.cut).or_default().1 = Some(self.now),
-                (Err(why), Some(id)) => self.cuts.refused(id, why, LogTime(1_000 + self.now / MS)),
+                (Ok(_), Some(id)) => self.taken.entry(id.barrier).or_default().1 = Some(self.now),
+                (Err(why), Some(id)) => self.barriers.handle_rejection(id, why, LogTime(1_000 + self.now / MS)),
                 (_, None) => {}
             }
         }
@@ -291,8 +291,8 @@ impl Simulation {
         match self.random.random_range(0..10) {
             // A new leader, which has none of the earlier answers.
             0..2 => {
-                self.cuts = Cuts::default();
-                self.leads_since = self.world.state.revision().next();
+                self.barriers = BarrierCoordinator::default();
+                self.leader_since = self.world.state.revision().next();
             }
             // A server restarts and loses its in-memory state.
             2..4 => {
@@ -313,22 +313,22 @@ impl Simulation {
                     let (index, expected_epoch) = (pg.id.index.get(), pg.config.epoch.get());
                     Some(proto::LeadMove { index, expected_epoch, to_device_id: to })
                 });
-                let moves = move_leads(moves.collect());
+                let moves = transfer_primaries(moves.collect());
                 drop(self.execute(moves));
             }
         }
     }
 
     /// Checks the consistency of every snapshot taken, and returns their number.
-    fn judge(&self) -> Result<usize, String> {
+    fn check_snapshots(&self) -> Result<usize, String> {
         let state = &self.world.state;
         let mut snapshots = 0;
-        for (cut, (asked, there)) in &self.taken {
+        for (barrier, (asked, there)) in &self.taken {
             let Some(there) = there else { continue };
             let made: BTreeMap<_, _> = state
                 .all_volumes()
-                .filter(|one| one.taken == Some(*cut))
-                .filter_map(|one| Some((one.of?, one)))
+                .filter(|one| one.created_by_barrier == Some(*barrier))
+                .filter_map(|one| Some((one.snapshot_of?, one)))
                 .collect();
             snapshots += made.len();
             let of_cut = self.writes.iter().enumerate().filter(|(_, write)| made.contains_key(&write.volume));
@@ -350,10 +350,10 @@ impl Simulation {
             for (number, write, is_in) in all {
                 let before = write.acknowledged.is_some_and(|at| at < last.max(*asked));
                 if before && !is_in {
-                    return Err(format!("cut {cut:?} lacks write {number}, acknowledged before one that is in"));
+                    return Err(format!("cut {barrier:?} lacks write {number}, acknowledged before one that is in"));
                 }
                 if is_in && write.issued > *there {
-                    return Err(format!("cut {cut:?} has write {number}, issued after it returned"));
+                    return Err(format!("cut {barrier:?} has write {number}, issued after it returned"));
                 }
             }
         }
@@ -362,10 +362,10 @@ impl Simulation {
 }
 
 #[test]
-fn every_snapshot_keeps_the_promise_whatever_fails_meanwhile() {
+fn every_snapshot_is_consistent_under_faults() {
     let (mut runs, mut snapshots) = (0, 0);
     for seed in Seeds::half_fixed(60) {
-        let taken = Simulation::new(seed, Planted::Nothing).run();
+        let taken = Simulation::new(seed, InjectedBug::Nothing).run();
         snapshots += taken.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         runs += 1;
     }
@@ -374,8 +374,8 @@ fn every_snapshot_keeps_the_promise_whatever_fails_meanwhile() {
 }
 
 #[test]
-fn without_any_of_the_rules_some_snapshot_breaks_it() {
-    for planted in [Planted::NoGate, Planted::OldMaps, Planted::GatesThatLie, Planted::AnyPrimary] {
+fn disabling_any_rule_makes_a_snapshot_inconsistent() {
+    for planted in [InjectedBug::NoGate, InjectedBug::OldMaps, InjectedBug::GatesThatLie, InjectedBug::AnyPrimary] {
         let found = (0..400).find_map(|seed| Some((seed, Simulation::new(seed, planted).run().err()?)));
         let (seed, why) = found.unwrap_or_else(|| panic!("{planted:?} is not found"));
         println!("{planted:?} at seed {seed}: {why}");
