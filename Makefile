@@ -77,7 +77,7 @@ deb: library ## build the Debian packages (program and library, debug symbols) i
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
 
-metrics-page: rocksdb ## regenerate docs/METRICS.md after changing a metric
+metrics-page: rocksdb ## regenerate docs/metrics.md after changing a metric
 	@PFLEX_WRITE_METRICS_PAGE=1 cargo test --quiet --locked --package pflex --test metrics_page
 
 ##@ Run locally

@@ -3,12 +3,12 @@
 
 use std::io::{self, BufRead, IsTerminal as _, Write as _};
 
-use pflex_common::escape;
+use pflex_common::display::escape;
 use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
 
 use crate::{
-    client::{Freshness, Session, ask},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask},
 };
 
 /// Flags of destructive commands.

@@ -20,7 +20,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_common::{durable, net::Endpoint};
+use pflex_common::{durable_file, net::Endpoint};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Exit, Failure};
@@ -153,7 +153,7 @@ pub(crate) fn xdg_dir(variable: &str, below_home: &str) -> Result<PathBuf, Failu
 impl ContextFile {
     /// Reads the file; an absent one is empty.
     pub(crate) fn load(path: &Path) -> Result<Self, Failure> {
-        let bytes = durable::read_if_exists(path)
+        let bytes = durable_file::read_if_exists(path)
             .map_err(|error| Failure::new(Exit::Failed, format!("{error}: {}", error.io())).cause(error))?
             .unwrap_or_default();
         let damaged = |why: String| {
@@ -167,7 +167,7 @@ impl ContextFile {
     /// Edits the file under a lock, because several `up` commands on this host may write to it.
     pub(crate) fn change<T>(path: &Path, edit: impl FnOnce(&mut Self) -> T) -> Result<T, Failure> {
         let parent = path.parent().unwrap_or(Path::new("."));
-        durable::create_dir(parent).map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?;
+        durable_file::create_dir(parent).map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?;
         // Continue unlocked on a file system without locks.
         let lock = File::open(parent).and_then(|dir| dir.lock().map(|()| dir));
         let mut file = Self::load(path)?;
@@ -183,7 +183,7 @@ impl ContextFile {
     /// Replaces the file atomically.
     fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).expect("the context file serializes to TOML");
-        durable::replace(path, text.as_bytes())
+        durable_file::replace(path, text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
     }
 

@@ -11,21 +11,21 @@ use std::{env, path::PathBuf};
 
 use pflex_common::{
     clock::wall_ms,
-    durable,
+    durable_file,
     mdm::{CallTimeouts, MdmClient},
     net::Endpoint,
 };
 use pflex_proto::{
-    bearer::Bearer,
+    auth::bearer::Bearer,
     pb::{CreateLoginCodeRequest, LoginReply, LoginRequest, RefreshRequest, users_client::UsersClient},
     status::Reason,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    client::{Freshness, Session, ask},
     context,
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask},
 };
 
 /// A token with less lifetime left is renewed, because it might expire in flight.
@@ -204,7 +204,7 @@ fn path() -> Result<PathBuf, Failure> {
 
 fn load() -> Result<LoginsFile, Failure> {
     let path = path()?;
-    let bytes = durable::read_if_exists(&path)
+    let bytes = durable_file::read_if_exists(&path)
         .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?
         .unwrap_or_default();
     toml::from_str(&String::from_utf8_lossy(&bytes)).map_err(|error| {
@@ -215,10 +215,10 @@ fn load() -> Result<LoginsFile, Failure> {
 
 fn save(file: &LoginsFile) -> Result<(), Failure> {
     let path = path()?;
-    let io = |error: durable::DurableError| Failure::io(&error, error.io().kind().into()).cause(error);
+    let io = |error: durable_file::DurableError| Failure::io(&error, error.io().kind().into()).cause(error);
     if let Some(parent) = path.parent() {
-        durable::create_dir(parent).map_err(io)?;
+        durable_file::create_dir(parent).map_err(io)?;
     }
     let text = toml::to_string(file).expect("the logins serialize to TOML");
-    durable::replace_private(&path, text.as_bytes()).map_err(io)
+    durable_file::replace_private(&path, text.as_bytes()).map_err(io)
 }

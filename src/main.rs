@@ -1,7 +1,7 @@
 //! The `pflex` binary: the daemons, a whole cluster on one host, and the command line.
 //!
-//! Reading order: [`cli`] (what can be typed, one noun per file), [`options`] and [`target`] (flags that commands share),
-//! [`context`] and [`client`] (which cluster, and talking to it), [`probe`] (talking to a storage process), [`console`] (talking
+//! Reading order: [`cli`] (what can be typed, one noun per file), [`global_options`] and [`cluster_selection`] (flags that commands share),
+//! [`context`] and [`mdm_client`] (which cluster, and talking to it), [`daemon_probe`] (talking to a storage process), [`console_client`] (talking
 //! to the console), [`output`] and [`error`] (what comes back), [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`).
 
 // First, because a macro is visible only below its definition.
@@ -9,21 +9,21 @@
 mod stderr;
 
 mod cli;
-mod client;
+mod cluster_selection;
 mod confirm;
-mod console;
+mod console_client;
 mod context;
 mod daemon;
+mod daemon_probe;
 mod error;
+mod global_options;
 mod local;
 mod logins;
-mod members;
-mod options;
+mod mdm_address_cache;
+mod mdm_client;
 mod output;
 mod password;
-mod probe;
 mod setup;
-mod target;
 mod text_file;
 mod trace;
 mod units;

@@ -104,7 +104,7 @@ fn read_hidden(prompt: &str) -> Result<String, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use pflex_common::text_file::encodings;
+    use pflex_common::input::text_file::encodings;
 
     use super::*;
 

@@ -7,6 +7,6 @@ macro_rules! eprintln {
         std::eprintln!()
     };
     ($($format:tt)+) => {
-        std::eprintln!("{}", pflex_common::escape::lines(&format!($($format)+)))
+        std::eprintln!("{}", pflex_common::display::escape::lines(&format!($($format)+)))
     };
 }

@@ -1,9 +1,9 @@
-//! Wraps [`pflex_common::text_file`], converting its errors to command-line failures.
+//! Wraps [`pflex_common::input::text_file`], converting its errors to command-line failures.
 
 use std::{io, path::Path};
 
-use pflex_common::text_file;
-pub(crate) use pflex_common::text_file::decode;
+use pflex_common::input::text_file;
+pub(crate) use pflex_common::input::text_file::decode;
 
 use crate::error::{Exit, Failure};
 

@@ -7,9 +7,8 @@ use std::time::Duration;
 use pflex_common::input::{self, NewSize, Since, VolumeSize};
 pub(crate) use pflex_common::{
     clock::rfc3339 as format_time,
-    display::format_duration,
+    display::{format_duration, size::format_size},
     input::{parse_rate, parse_size},
-    size::format_size,
 };
 
 /// The size of a volume, rounded up to whole blocks.

@@ -19,7 +19,7 @@ const MINIMUM: usize = 51;
 fn pages() -> Vec<(PathBuf, String)> {
     let mut paths: Vec<_> =
         ["README.md", "CONTRIBUTING.md", "deploy/README.md"].map(|name| Path::new(ROOT).join(name)).into();
-    for folder in ["docs", "docs/runbooks"] {
+    for folder in ["docs", "docs/dev", "docs/runbooks"] {
         let files = fs::read_dir(Path::new(ROOT).join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     }
@@ -160,7 +160,7 @@ fn check_commands(pages: &Pages) {
 }
 
 fn settings_source() -> String {
-    fs::read_to_string(Path::new(ROOT).join("mdm-raft/src/state/model/settings.rs")).unwrap()
+    fs::read_to_string(Path::new(ROOT).join("mdm-raft/src/state/model/cluster/settings.rs")).unwrap()
 }
 
 fn settings_page() -> String {

@@ -1,11 +1,11 @@
-//! Checks `docs/METRICS.md` against the instrument tables from which it is generated.
+//! Checks `docs/metrics.md` against the instrument tables from which it is generated.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::{collections::BTreeSet, fs, path::Path};
 
 use pflex_common::telemetry::{
     self,
-    metrics::{Kind, Table, openmetrics, page},
+    metrics::{Kind, Table, docs_page, openmetrics},
 };
 
 /// Returns the tables common to all processes, then those of each component.
@@ -17,12 +17,12 @@ fn tables() -> Vec<Table> {
 /// `make metrics-page` sets the variable.
 #[test]
 fn the_metrics_page_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/METRICS.md");
-    let page = page::render(&tables());
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
+    let page = docs_page::render(&tables());
     if std::env::var_os("PFLEX_WRITE_METRICS_PAGE").is_some() {
         fs::write(&path, &page).unwrap();
     }
-    assert!(fs::read_to_string(&path).unwrap() == page, "docs/METRICS.md is out of date: run `make metrics-page`");
+    assert!(fs::read_to_string(&path).unwrap() == page, "docs/metrics.md is out of date: run `make metrics-page`");
 }
 
 /// Names and units follow the OpenTelemetry conventions, and no two instruments map to the same Prometheus name.

@@ -6,19 +6,19 @@
 //! observes, and [`daemon`] assembles the process.
 
 pub mod api;
-pub mod authority;
 pub mod backup;
+pub mod certificate_authority;
 pub mod command;
 pub mod daemon;
 pub mod liveness;
 pub mod metrics;
 pub mod placement;
 pub mod raft;
+pub mod reconciler;
 pub mod state;
 #[cfg(test)]
 mod testing;
-pub mod upkeep;
-pub mod watch;
+pub mod watch_channel;
 
 /// The types `build.rs` generates from this crate's own `.proto` files.
 pub mod pb {

@@ -5,13 +5,13 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use futures::future::BoxFuture;
 use pflex_common::{
+    input::text_file,
     mdm::MdmClient,
     net::{self, ListenError, TlsContext},
     shutdown::Shutdown,
-    telemetry::{self, pages::Pages},
-    text_file,
+    telemetry::{self, http_pages::Pages},
 };
-use pflex_proto::bearer::ParseBearerError;
+use pflex_proto::auth::bearer::ParseBearerError;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     cluster::{Caller, CertificateReader, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT},
     config::MgmtConfig,
     gateway::Gateway,
-    https::{self, HttpsError},
+    https_certificate::{self, HttpsError},
     login::Sessions,
     notify::Notifier,
     store::{Store, StoreError},
@@ -77,7 +77,7 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let listener = net::listen("console", &config.listen).await?;
     let store = Store::open(&config.data_dir)?;
-    let tls = https::config(&config.data_dir.join("https"), &config.listen)?;
+    let tls = https_certificate::config(&config.data_dir.join("https"), &config.listen)?;
     let mdm = MdmClient::with_members_file(
         config.name.clone(),
         config.mdm.clone(),

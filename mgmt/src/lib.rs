@@ -4,27 +4,27 @@
 //! The console reaches the cluster only by gRPC. Its SQLite file holds user state (sessions, acknowledgements) and
 //! history (alerts, samples).
 //!
-//! Reading order: [`config`], [`daemon`]; without I/O [`show`], [`samples`], [`alert`]; then [`store`], [`cluster`] (what is
-//! read, and calls for a viewer), [`http`], [`notify`], [`login`], [`https`], [`web`], [`gateway`].
-//! [`client`] is for programs that speak to a console.
+//! Reading order: [`config`], [`daemon`]; without I/O [`formatting`], [`metric_history`], [`alert`]; then [`store`], [`cluster`] (what is
+//! read, and calls for a viewer), [`http_client`], [`notify`], [`login`], [`https_certificate`], [`web`], [`gateway`].
+//! [`api_client`] is for programs that speak to a console.
 
 mod alert;
-mod client;
+mod api_client;
 mod cluster;
 mod config;
 mod daemon;
+mod formatting;
 mod gateway;
-mod http;
-mod https;
+mod http_client;
+mod http_proxy;
+mod https_certificate;
 mod login;
+mod metric_history;
 mod notify;
-mod proxy;
-mod samples;
-mod show;
 mod store;
-mod web;
+pub(crate) mod web;
 
-pub use client::{CallError, ConsoleClient};
+pub use api_client::{CallError, ConsoleClient};
 pub use config::{ConfigError, ConfigFile, MgmtConfig};
 pub use daemon::{MgmtError, run};
-pub use https::HttpsError;
+pub use https_certificate::HttpsError;

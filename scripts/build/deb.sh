@@ -44,7 +44,7 @@ put_stripped "$binary" usr/bin/pflex 755
 lib=usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)
 put_stripped "$library" "$lib/libpflex.so.1" 644
 ln -s libpflex.so.1 "$main/$lib/libpflex.so"
-put usr/include/pflex.h <"$root/client/include/pflex.h"
+put usr/include/pflex.h <"$root/frontends/client/include/pflex.h"
 printf 'Name: pflex\nDescription: pflex client library\nVersion: %s\nLibs: -lpflex\n' "${version%-*}" | put "$lib/pkgconfig/pflex.pc"
 echo "libpflex 1 pflex (>= ${version%-*})" | put DEBIAN/shlibs
 echo 'activate-noawait ldconfig' | put DEBIAN/triggers

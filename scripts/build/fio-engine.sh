@@ -38,6 +38,6 @@ fi
 
 ln -sf libpflex.so "$dir/libpflex.so.1"
 gcc -O2 -g -Wall -shared -fPIC -D_GNU_SOURCE -D_FILE_OFFSET_BITS=64 -DBITS_PER_LONG="$(getconf LONG_BIT)" \
-  -include "$source/config-host.h" -iquote "$source" -I "$root/client/include" "$root/client/fio/engine.c" \
+  -include "$source/config-host.h" -iquote "$source" -I "$root/frontends/client/include" "$root/frontends/client/fio/engine.c" \
   -L "$dir" -lpflex -Wl,-rpath,\$ORIGIN -o "$dir/fio-pflex.so"
 say "fio-engine: $dir/fio-pflex.so"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Checks the licenses, sources and advisories of all dependencies against deny.toml. If the advisory database on GitHub
+# Checks the licenses, sources and advisories of all dependencies against .deny.toml. If the advisory database on GitHub
 # is unreachable, it warns that advisories were not checked and succeeds.
 set -eu
 cd "$(dirname "$0")/../.."

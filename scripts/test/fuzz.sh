@@ -16,13 +16,13 @@ done
 
 cd "$(dirname "$0")/../.."
 # The same versions as the product's.
-cp Cargo.lock fuzz/Cargo.lock
+cp Cargo.lock crates/fuzz/Cargo.lock
 triple=$(rustc -vV | sed -n 's/^host: //p')
 # The flags of `cargo fuzz` without sanitizers, which need a nightly compiler and find little in safe code.
 coverage="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters
   -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1"
 say "fuzz: compiling"
-RUSTFLAGS=$(xargs <<<"$coverage") cargo build --quiet --manifest-path fuzz/Cargo.toml --target "$triple" --target-dir "$target_dir/fuzz/build"
+RUSTFLAGS=$(xargs <<<"$coverage") cargo build --quiet --manifest-path crates/fuzz/Cargo.toml --target "$triple" --target-dir "$target_dir/fuzz/build"
 
 for target in "${targets[@]}"; do
   corpus=$target_dir/fuzz/corpus/$target

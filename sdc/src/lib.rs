@@ -10,5 +10,6 @@ pub mod daemon;
 pub mod engine;
 pub mod metrics;
 pub mod nbd;
+mod testing;
 
-mod buffers;
+mod socket_buffers;

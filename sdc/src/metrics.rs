@@ -8,8 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pflex_common::telemetry::metrics::{Readings, VOLUME};
 use pflex_proto::ids::VolumeId;
 
-use crate::engine::metered::Usage;
-use crate::engine::volume::Statistics;
+use crate::engine::{metered_backend::Usage, volume::Statistics};
 
 pflex_common::instruments! {
     /// Metrics of a client (SDC).

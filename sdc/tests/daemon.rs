@@ -2,11 +2,11 @@
 //! NBD.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "engine/fake_mdm.rs"]
+#[path = "engine/testing/fake_mdm.rs"]
 mod fake_mdm;
-#[path = "engine/fake_sds/mod.rs"]
+#[path = "engine/testing/fake_sds/mod.rs"]
 mod fake_sds;
-#[path = "nbd/client.rs"]
+#[path = "nbd/testing/client.rs"]
 mod nbd;
 
 use std::sync::atomic::Ordering;

@@ -6,9 +6,9 @@
 //! if `CI` is set.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "engine/fake_mdm.rs"]
+#[path = "engine/testing/fake_mdm.rs"]
 mod fake_mdm;
-#[path = "engine/fake_sds/mod.rs"]
+#[path = "engine/testing/fake_sds/mod.rs"]
 mod fake_sds;
 
 use std::path::Path;

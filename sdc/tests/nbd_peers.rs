@@ -6,7 +6,7 @@
 //! notice.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "nbd/client.rs"]
+#[path = "nbd/testing/client.rs"]
 mod client;
 
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
 //! NBD over TLS with real clients (`nbdinfo`, `nbdcopy` and `qemu-img`) and generated certificates.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "nbd/authority.rs"]
+#[path = "nbd/testing/ca.rs"]
 mod authority;
-#[path = "nbd/client.rs"]
+#[path = "nbd/testing/client.rs"]
 mod nbd;
 
 use std::path::Path;

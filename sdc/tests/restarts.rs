@@ -1,13 +1,13 @@
 //! Graceful restarts of the SDC process under load: reconnecting clients see a pause, never an error.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "nbd/authority.rs"]
+#[path = "nbd/testing/ca.rs"]
 mod authority;
-#[path = "engine/fake_mdm.rs"]
+#[path = "engine/testing/fake_mdm.rs"]
 mod fake_mdm;
-#[path = "engine/fake_sds/mod.rs"]
+#[path = "engine/testing/fake_sds/mod.rs"]
 mod fake_sds;
-#[path = "nbd/client.rs"]
+#[path = "nbd/testing/client.rs"]
 mod nbd;
 
 use std::process::Stdio;

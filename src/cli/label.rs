@@ -7,10 +7,10 @@ use pflex_proto::pb::{
     EntityKind, ListPropertiesRequest, PropertiesRow, SetLabelsRequest, properties_client::PropertiesClient,
 };
 
-use super::{CommandEnv, Target, view::ViewArgs};
+use super::{CommandEnv, Target, shared::watch_flags::ViewArgs};
 use crate::{
-    client::{Freshness, Session, ask, change},
     error::Failure,
+    mdm_client::{Freshness, Session, ask, change},
     output::{Document, Record},
 };
 

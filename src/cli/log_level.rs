@@ -12,10 +12,10 @@ use pflex_proto::pb::{
     log_filters_client::LogFiltersClient, process_client::ProcessClient,
 };
 
-use super::{CommandEnv, Target, names::list_all};
+use super::{CommandEnv, Target, shared::name_lookup::list_all};
 use crate::{
-    client::{Freshness, Session, ask},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask},
     output::{Document, Record, Value},
 };
 

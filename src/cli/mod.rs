@@ -3,51 +3,21 @@
 //! Each command has a module with an `Args` and a `run`. Every failure ends here as one line on stderr and an exit
 //! status.
 
-mod alert;
-mod bundle;
+mod auth;
 mod cluster;
-mod complete;
-mod completions;
-mod config;
-mod copies;
-mod device;
-mod device_stats;
-mod domain;
-mod doubling;
-mod drain;
-mod event;
-mod fault_set;
+mod config_check;
 mod health;
-mod key;
+mod help;
 mod label;
-mod limits;
 mod log_level;
-mod login;
-mod maintenance;
-mod manual;
-mod names;
-mod object;
-mod pg;
 mod pool;
-mod rebalance;
-mod rebuild;
-mod schedule;
-mod scrub;
-mod sdc;
-mod sdc_stats;
-mod sds;
 mod settings;
+mod shared;
 mod snapshot;
-mod status;
-mod token;
+mod support_bundle;
 mod topology;
 pub(crate) mod transfer;
-mod usage;
-mod user;
-mod view;
-mod vitals;
 mod volume;
-mod why;
 
 use std::process::ExitCode;
 
@@ -57,14 +27,14 @@ use pflex_common::net::TlsContext;
 use uuid::Uuid;
 
 use crate::{
-    client::{DEFAULT_TIMEOUT, Session},
+    cluster_selection::{Target, TopTarget},
     daemon,
     error::{Exit, Failure},
+    global_options::Options,
     local,
-    options::Options,
+    mdm_client::{DEFAULT_TIMEOUT, Session},
     output::{self, Document, Format},
     setup,
-    target::{Target, TopTarget},
     trace::Trace,
 };
 
@@ -98,29 +68,29 @@ enum Command {
     /// Stop the cluster on this host.
     Down(local::DownArgs),
     /// Show a summary of the cluster's health.
-    Status(status::Args),
+    Status(health::status::Args),
     /// Manage the cluster: MDM membership, security, backup and restore.
     #[command(after_help = "Example:\n  pflex cluster status -o table")]
     Cluster(cluster::Args),
     /// Manage protection domains.
     #[command(after_help = "Example:\n  pflex domain list")]
-    Domain(domain::Args),
+    Domain(topology::domain::Args),
     /// Manage storage pools.
     #[command(after_help = "Example:\n  pflex pool list")]
     Pool(pool::Args),
     /// Manage fault sets: servers that fail together.
     #[command(after_help = "Example:\n  pflex fault-set list")]
-    FaultSet(fault_set::Args),
+    FaultSet(topology::fault_set::Args),
     /// Inspect and recover placement groups (PGs), a pool's units of replication.
     #[command(after_help = "Example:\n  pflex pg list --unhealthy")]
-    Pg(pg::Args),
+    Pg(pool::pg::Args),
     /// Manage storage servers; with --config, run one.
-    Sds(sds::Args),
+    Sds(topology::sds::Args),
     /// Manage the servers' disks.
     #[command(after_help = "Example:\n  pflex device list")]
-    Device(device::Args),
+    Device(topology::device::Args),
     /// Manage storage clients; with --config, run one.
-    Sdc(sdc::Args),
+    Sdc(topology::sdc::Args),
     /// Manage volumes.
     #[command(
         after_help = "Examples:\n  pflex volume list\n  pflex volume create db --size 10GiB\n  pflex volume map db sdc1"
@@ -131,72 +101,72 @@ enum Command {
     Snapshot(snapshot::Args),
     /// Manage schedules that take and expire snapshots automatically.
     #[command(after_help = "Example:\n  pflex schedule create hourly --every 1h --keep 24,7")]
-    Schedule(schedule::Args),
+    Schedule(snapshot::schedule::Args),
     /// Monitor and throttle the rebuild of replicas.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
-    Rebuild(rebuild::Args),
+    Rebuild(pool::rebuild::Args),
     /// Manage key-value labels on volumes and other objects.
     #[command(after_help = "Example:\n  pflex label set volume db owner=billing")]
     Label(label::Args),
     /// Inspect and audit IO tokens.
     #[command(after_help = "Example:\n  pflex token list")]
-    Token(token::Args),
+    Token(auth::io_token::Args),
     /// Show the health of each component.
-    Health(health::Args),
+    Health(health::components::Args),
     /// Show all objects of the cluster as a tree.
-    Topology(topology::Args),
+    Topology(topology::tree_view::Args),
     /// Show the event log: what happened, who did it, and when.
     #[command(after_help = "Example:\n  pflex event list --since 1h")]
-    Event(event::Args),
+    Event(health::event::Args),
     /// List and acknowledge alerts, and configure notifications.
     #[command(after_help = "Example:\n  pflex alert list")]
-    Alert(alert::Args),
+    Alert(health::alert::Args),
     /// Explain why an object is in its current state.
-    Why(why::Args),
+    Why(health::why::Args),
     /// Show the cluster's limits and their current usage.
-    Limits(limits::Args),
+    Limits(health::limits::Args),
     /// Show and change runtime settings.
     #[command(after_help = "Example:\n  pflex settings list")]
     Settings(settings::Args),
     /// Show or change the log filters of running processes.
     LogLevel(log_level::Args),
     /// Log in to a cluster.
-    Login(login::LoginArgs),
+    Login(auth::login::LoginArgs),
     /// Log out.
-    Logout(login::LogoutArgs),
+    Logout(auth::login::LogoutArgs),
     /// Show your user name and role.
-    Whoami(login::WhoamiArgs),
+    Whoami(auth::login::WhoamiArgs),
     /// Manage users.
     #[command(after_help = "Example:\n  pflex user create alice --role operator")]
-    User(user::Args),
+    User(auth::user::Args),
     /// Manage API keys for programs.
     #[command(after_help = "Example:\n  pflex key create nightly-backup --role operator")]
-    Key(key::Args),
+    Key(auth::api_key::Args),
     /// Run a metadata manager (MDM).
     Mdm(daemon::MdmArgs),
     /// Run the management console.
     Mgmt(daemon::MgmtArgs),
     /// Print a completion script for a shell.
-    Completions(completions::Args),
+    Completions(help::completion_script::Args),
     /// Write the manual pages.
-    ManPages(manual::Args),
+    ManPages(help::man_pages::Args),
     /// Join this host to a cluster and run its daemons as system services.
     #[command(subcommand, after_help = "Example:\n  pflex setup init --address 10.0.0.1")]
     Setup(setup::Verb),
     /// Validate the daemons' configuration files.
     #[command(subcommand, after_help = "Example:\n  pflex config check /etc/pflex/sds.toml")]
-    Config(config::Verb),
+    Config(config_check::Verb),
     /// Collect state, configurations, logs, versions and metrics into one archive.
-    SupportBundle(bundle::Args),
+    SupportBundle(support_bundle::Args),
 }
 
 /// Parses the arguments, runs the command and reports its failure. Serves a shell's completion request instead if there
 /// is one.
 pub(crate) fn main() -> ExitCode {
-    CompleteEnv::with_factory(Cli::command).var(completions::VARIABLE).bin("pflex").complete();
+    CompleteEnv::with_factory(Cli::command).var(help::completion_script::VARIABLE).bin("pflex").complete();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return usage::report(&error),
+        Err(error) => return help::usage_errors::report(&error),
     };
     let verbose = cli.options.verbose;
     let trace = Trace::new(Uuid::new_v4().as_u128(), Uuid::new_v4().as_u64_pair().0);
@@ -227,49 +197,67 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Down(args) => done(local::down(args, &options)),
         Command::Mdm(args) => done(daemon::mdm(args)),
         Command::Mgmt(args) => done(daemon::mgmt(args)),
-        Command::Completions(args) => done(completions::run(args)),
-        Command::ManPages(args) => done(manual::run(&args, Cli::command())),
+        Command::Completions(args) => done(help::completion_script::run(args)),
+        Command::ManPages(args) => done(help::man_pages::run(&args, Cli::command())),
         Command::Setup(verb) => done(setup::run(verb, &options)),
-        Command::Config(verb) => config::run(verb, &options),
+        Command::Config(verb) => config_check::run(verb, &options),
         Command::SupportBundle(args) => {
-            done(env(args.target.clone()).block_on(async |env| bundle::run(args, env).await))
+            done(env(args.target.clone()).block_on(async |env| support_bundle::run(args, env).await))
         }
         Command::Sds(args) => match args.verb {
-            Some(verb) => done(env(args.target).block_on(async |env| sds::run(verb, env).await)),
+            Some(verb) => done(env(args.target).block_on(async |env| topology::sds::run(verb, env).await)),
             None => done(daemon::sds(args.daemon, args.target)),
         },
         Command::Sdc(args) => match args.verb {
-            Some(verb) => done(env(args.target).block_on(async |env| sdc::run(verb, env).await)),
+            Some(verb) => done(env(args.target).block_on(async |env| topology::sdc::run(verb, env).await)),
             None => done(daemon::sdc(args.daemon, args.target)),
         },
-        Command::Status(args) => env(args.target.clone()).block_on(async |env| status::run(args, env).await),
+        Command::Status(args) => env(args.target.clone()).block_on(async |env| health::status::run(args, env).await),
         Command::Cluster(args) => done(env(args.target).block_on(async |env| cluster::run(args.verb, env).await)),
-        Command::Domain(args) => done(env(args.target).block_on(async |env| domain::run(args.verb, env).await)),
+        Command::Domain(args) => {
+            done(env(args.target).block_on(async |env| topology::domain::run(args.verb, env).await))
+        }
         Command::Pool(args) => done(env(args.target).block_on(async |env| pool::run(args.verb, env).await)),
-        Command::FaultSet(args) => done(env(args.target).block_on(async |env| fault_set::run(args.verb, env).await)),
-        Command::Pg(args) => done(env(args.target).block_on(async |env| pg::run(args.verb, env).await)),
-        Command::Device(args) => done(env(args.target).block_on(async |env| device::run(args.verb, env).await)),
+        Command::FaultSet(args) => {
+            done(env(args.target).block_on(async |env| topology::fault_set::run(args.verb, env).await))
+        }
+        Command::Pg(args) => done(env(args.target).block_on(async |env| pool::pg::run(args.verb, env).await)),
+        Command::Device(args) => {
+            done(env(args.target).block_on(async |env| topology::device::run(args.verb, env).await))
+        }
         Command::Volume(args) => done(env(args.target).block_on(async |env| volume::run(args.verb, env).await)),
         Command::Snapshot(args) => done(env(args.target).block_on(async |env| snapshot::run(args.verb, env).await)),
-        Command::Schedule(args) => done(env(args.target).block_on(async |env| schedule::run(args.verb, env).await)),
-        Command::Rebuild(args) => done(env(args.target).block_on(async |env| rebuild::run(args.verb, env).await)),
-        Command::Label(args) => done(env(args.target).block_on(async |env| label::run(args.verb, env).await)),
-        Command::Token(args) => done(env(args.target).block_on(async |env| token::run(args.verb, env).await)),
-        Command::Event(args) => done(env(args.target).block_on(async |env| event::run(args.verb, env).await)),
-        Command::Alert(args) => {
-            done(env(args.target).block_on(async |env| alert::run(args.verb, args.console, env).await))
+        Command::Schedule(args) => {
+            done(env(args.target).block_on(async |env| snapshot::schedule::run(args.verb, env).await))
         }
-        Command::Why(args) => done(env(args.target.clone()).block_on(async |env| why::run(args, env).await)),
-        Command::Limits(args) => done(env(args.target.clone()).block_on(async |env| limits::run(args, env).await)),
+        Command::Rebuild(args) => done(env(args.target).block_on(async |env| pool::rebuild::run(args.verb, env).await)),
+        Command::Label(args) => done(env(args.target).block_on(async |env| label::run(args.verb, env).await)),
+        Command::Token(args) => done(env(args.target).block_on(async |env| auth::io_token::run(args.verb, env).await)),
+        Command::Event(args) => done(env(args.target).block_on(async |env| health::event::run(args.verb, env).await)),
+        Command::Alert(args) => {
+            done(env(args.target).block_on(async |env| health::alert::run(args.verb, args.console, env).await))
+        }
+        Command::Why(args) => done(env(args.target.clone()).block_on(async |env| health::why::run(args, env).await)),
+        Command::Limits(args) => {
+            done(env(args.target.clone()).block_on(async |env| health::limits::run(args, env).await))
+        }
         Command::LogLevel(args) => done(env(args.target.clone()).block_on(async |env| log_level::run(args, env).await)),
         Command::Settings(args) => done(env(args.target).block_on(async |env| settings::run(args.verb, env).await)),
-        Command::Topology(args) => done(env(args.target.clone()).block_on(async |env| topology::run(args, env).await)),
-        Command::Login(args) => done(env(args.target.clone()).block_on(async |env| login::login(args, env).await)),
-        Command::Logout(args) => done(env(args.target.clone()).block_on(async |env| login::logout(args, env).await)),
-        Command::Whoami(args) => done(env(args.target).block_on(async |env| login::whoami(env).await)),
-        Command::User(args) => done(env(args.target).block_on(async |env| user::run(args.verb, env).await)),
-        Command::Key(args) => done(env(args.target).block_on(async |env| key::run(args.verb, env).await)),
-        Command::Health(args) => done(env(args.target.clone()).block_on(async |env| health::run(args, env).await)),
+        Command::Topology(args) => {
+            done(env(args.target.clone()).block_on(async |env| topology::tree_view::run(args, env).await))
+        }
+        Command::Login(args) => {
+            done(env(args.target.clone()).block_on(async |env| auth::login::login(args, env).await))
+        }
+        Command::Logout(args) => {
+            done(env(args.target.clone()).block_on(async |env| auth::login::logout(args, env).await))
+        }
+        Command::Whoami(args) => done(env(args.target).block_on(async |env| auth::login::whoami(env).await)),
+        Command::User(args) => done(env(args.target).block_on(async |env| auth::user::run(args.verb, env).await)),
+        Command::Key(args) => done(env(args.target).block_on(async |env| auth::api_key::run(args.verb, env).await)),
+        Command::Health(args) => {
+            done(env(args.target.clone()).block_on(async |env| health::components::run(args, env).await))
+        }
     }
 }
 

@@ -6,10 +6,10 @@ use pflex_proto::pb::{
     ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest, insight_client::InsightClient,
 };
 
-use super::{CommandEnv, Target, view::ViewArgs};
+use super::{CommandEnv, Target, shared::watch_flags::ViewArgs};
 use crate::{
-    client::{ask, change},
     error::Failure,
+    mdm_client::{ask, change},
     output::{Document, Record},
     units::print_note,
 };

@@ -14,13 +14,13 @@ use std::{
 
 use pflex_common::{
     certificate::ProcessRole,
-    durable,
+    durable_file,
     mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
+    auth::join_token::{Fingerprint, JoinToken},
     ids::{ClusterId, StoreUuid},
-    join_token::{Fingerprint, JoinToken},
     pb::{ComponentKind, JoinReply, JoinRequest, joining_client::JoiningClient},
 };
 use rcgen::KeyPair;
@@ -54,8 +54,10 @@ impl FromStr for JoinTarget {
     fn from_str(text: &str) -> Result<Self, String> {
         let (token, mdm) =
             text.split_once('@').ok_or("expected TOKEN@HOST:PORT, as printed by `pflex cluster join-token create`")?;
-        let token =
-            token.trim().parse().map_err(|error: pflex_proto::join_token::ParseJoinTokenError| error.to_string())?;
+        let token = token
+            .trim()
+            .parse()
+            .map_err(|error: pflex_proto::auth::join_token::ParseJoinTokenError| error.to_string())?;
         Ok(Self { token, mdm: parse_members(mdm, "after the token").map_err(|failure| failure.to_string())? })
     }
 }
@@ -116,7 +118,7 @@ pub(super) fn join_if_needed(
         let mut table = joining.configuration(&reply, &host, devices)?;
         set_certificate_dir(&mut table, &certificates);
         let text = format!("# Written when this {part} joined its cluster.\n{table}");
-        durable::replace_private(&path, text.as_bytes())
+        durable_file::replace_private(&path, text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()))?;
         eprintln!("joined as {}; its configuration is {}", reply.name, path.display());
         if reply.waits_for_approval {

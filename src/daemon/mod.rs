@@ -3,15 +3,15 @@
 //! The component crates do the work. This module has what all daemons share: configuration from file, environment and
 //! flags, the pid file, logging, signals and the exit status.
 
-pub(crate) mod check;
-mod exit;
+pub(crate) mod config_check;
+mod config_keys;
+mod exit_status;
 mod join;
-mod keys;
-mod notify;
+mod legacy_keys;
 mod pid_file;
 mod role;
 mod settings;
-mod spelling;
+mod systemd_notify;
 
 use std::{error::Error, path::PathBuf, time::Duration};
 
@@ -24,10 +24,10 @@ use pflex_common::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
+    cluster_selection::Target,
     error::{Exit, Failure},
-    target::Target,
 };
-use exit::fatal_error;
+use exit_status::fatal_error;
 use join::{DeviceArgs, JoinArgs};
 pub(crate) use join::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
@@ -215,7 +215,7 @@ fn serve<E: Error + Send + Sync + 'static>(
         .map_err(|error| Failure::io("start the runtime", error))?;
     let outcome = runtime.block_on(async {
         let shutdown = shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
-        tokio::spawn(notify::run(shutdown.clone()));
+        tokio::spawn(systemd_notify::run(shutdown.clone()));
         pflex_credentials::maintain(
             kind,
             name,

@@ -12,7 +12,7 @@ use std::{
 
 use pflex_common::{
     input::config_value,
-    net::{Endpoint, identity::DataPlaneMode},
+    net::{Endpoint, tls_context::DataPlaneMode},
 };
 pub(super) use pflex_credentials::TLS_CERTIFICATES;
 use pflex_credentials::{DATA_PLANE, TLS_MODE, TRUST_LOOPBACK, TlsKeys, TlsSettings};
@@ -21,8 +21,8 @@ use toml::{Table, Value};
 
 use super::{
     Certificates, DaemonArgs,
-    check::{KeyLines, Problem, deserialize_table},
-    keys, spelling,
+    config_check::{KeyLines, Problem, deserialize_table},
+    config_keys, legacy_keys,
 };
 use crate::{
     context::parse_members,
@@ -69,7 +69,7 @@ impl Settings {
         // Variables that are not UTF-8 cannot be pflex settings.
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        settings.apply_overrides(variables, keys::field_names::<T>(), &args.set)?;
+        settings.apply_overrides(variables, config_keys::field_names::<T>(), &args.set)?;
         if kind != "mdm" {
             let variable = env::var("PFLEX_MDM").ok().filter(|list| !list.is_empty());
             if let Some(list) = mdm.or(variable) {
@@ -201,7 +201,7 @@ impl Settings {
         for (name, value) in variables {
             let Some(key) = name.strip_prefix(&prefix).map(str::to_lowercase) else { continue };
             // Kubernetes sets variables such as PFLEX_SDC_PORT=tcp://... for a service named `pflex-sdc`.
-            let present = spelling::canonical_key(self.kind, &key);
+            let present = legacy_keys::canonical_key(self.kind, &key);
             if COMMON_KEYS.contains(&present) || keys.contains(&present) {
                 ours.push((name, key, parse_value(&value)));
             } else {
@@ -227,7 +227,7 @@ impl Settings {
         let mut spelled: BTreeMap<String, String> = BTreeMap::new();
         let home = env::var("HOME").ok().filter(|home| home.starts_with('/'));
         for (written, key, value) in source {
-            let key = spelling::canonical_key(self.kind, &key).to_owned();
+            let key = legacy_keys::canonical_key(self.kind, &key).to_owned();
             if let Some(other) = spelled.insert(key.clone(), written.clone()).filter(|other| *other != written) {
                 return Err(format!("{other} and {written} are two spellings of one key; keep only `{key}`"));
             }
@@ -389,7 +389,9 @@ mod tests {
             ("PFLEX_SDC_IO_DEADLINE_S", "7"),
             ("PFLEX_SDC_PID_FILE", "/run/x"),
         ];
-        settings.apply_overrides(variables(&given), keys::field_names::<pflex_sdc::daemon::ConfigFile>(), &[]).unwrap();
+        settings
+            .apply_overrides(variables(&given), config_keys::field_names::<pflex_sdc::daemon::ConfigFile>(), &[])
+            .unwrap();
         assert_eq!(settings.ignored, ["PFLEX_SDC_PORT", "PFLEX_SDC_SERVICE_HOST"]);
         assert_eq!((settings.table.len(), &settings.table["io_deadline_s"]), (3, &Value::Integer(7)));
     }

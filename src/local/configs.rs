@@ -1,14 +1,14 @@
 //! Generates each daemon's configuration file for `up`. A file is written only when its daemon is first created, so an
 //! operator's edits are kept.
 
-use pflex_common::{durable, net::Endpoint};
+use pflex_common::{durable_file, net::Endpoint};
 use pflex_mdm::daemon::{Limits, MdmConfigFile, MemberFile};
 use pflex_proto::ids::{MdmId, StoreUuid};
 use toml::{Table, Value};
 
 use super::{
+    cluster_file::ClusterFile,
     layout::{Kind, Layout, Process},
-    marker::ClusterFile,
 };
 use crate::{daemon::PID_FILE, error::Failure};
 
@@ -27,8 +27,8 @@ pub(super) fn write(layout: &Layout, cluster_file: &ClusterFile, process: Proces
     };
     table.insert(PID_FILE.to_owned(), text(layout.pid_file(process).display()));
     let content = format!("{HEADER}{}", toml::to_string(&table).expect("a table is TOML"));
-    durable::create_dir(&layout.process_dir(process))
-        .and_then(|()| durable::replace(&path, content.as_bytes()))
+    durable_file::create_dir(&layout.process_dir(process))
+        .and_then(|()| durable_file::replace(&path, content.as_bytes()))
         .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
 }
 

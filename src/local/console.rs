@@ -6,15 +6,15 @@ use pflex_proto::pb::{CreateLoginCodeRequest, users_client::UsersClient};
 use tokio::{net::TcpStream, time::sleep};
 
 use super::{
-    children::{self, Children},
+    child_processes::{self, Children},
+    cluster_file::ClusterFile,
     configs,
     layout::Layout,
-    marker::ClusterFile,
-    ports,
+    port_check,
 };
 use crate::{
-    client::{Freshness, Session, ask},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask},
 };
 
 /// Startup timeout; the console only opens a small database and a port.
@@ -45,8 +45,8 @@ async fn wait_until_serving(
 ) -> Result<String, Failure> {
     let process = layout.console();
     let endpoint = layout.port(process, "console");
-    if children::find(layout, process)?.is_none() {
-        ports::check_free(process, "console", &endpoint)?;
+    if child_processes::find(layout, process)?.is_none() {
+        port_check::check_free(process, "console", &endpoint)?;
         if !layout.config_file(process).exists() {
             configs::write(layout, cluster_file, process)?;
         }

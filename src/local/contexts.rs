@@ -13,7 +13,7 @@ use pflex_common::net::Endpoint;
 
 use super::{
     cluster_dir,
-    marker::{self, ClusterFile},
+    cluster_file::{self, ClusterFile},
 };
 use crate::{
     context::{self, ContextFile, LOCAL},
@@ -34,7 +34,7 @@ pub(super) fn make_current(
     dir: &Path,
     mdm: &[Endpoint],
 ) -> ContextSwitch {
-    file.retain(|name, _| !Path::new(name).is_absolute() || Path::new(name).join(marker::FILE).exists());
+    file.retain(|name, _| !Path::new(name).is_absolute() || Path::new(name).join(cluster_file::FILE).exists());
     match default_dir_mdms(default) {
         Ok(None) => file.insert(LOCAL, mdm.to_vec()),
         // Repair `local`, which older builds overwrote with any cluster's MDMs.
@@ -163,7 +163,7 @@ mod tests {
         let members = found(&two, 100);
         let name = make_current(&mut file, None, &two, &members).name;
         assert_eq!(file.names(|_, _| true), [&name, LOCAL, "prod"]);
-        fs::remove_file(two.join(marker::FILE)).unwrap();
+        fs::remove_file(two.join(cluster_file::FILE)).unwrap();
         remove_contexts(&mut file, None, &two, &members);
         assert_eq!(file.names(|_, _| true), ["prod"]);
     }

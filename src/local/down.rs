@@ -10,16 +10,17 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
-    children, cluster_dir, contexts,
+    child_processes, cluster_dir,
+    cluster_file::{self, ClusterFile},
+    contexts,
     dir_lock::DirLock,
     layout::{Kind, Layout, Process},
-    marker::{self, ClusterFile},
 };
 use crate::{
     confirm::{ConfirmArgs, confirm_local},
     context::{self, ContextFile},
     error::{Exit, Failure},
-    options::Options,
+    global_options::Options,
     units::format_duration,
 };
 
@@ -48,7 +49,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
             .remedy("name its directory with --dir")
     };
     // Checked first, because locking would create the directory.
-    if !dir.join(marker::FILE).exists() {
+    if !dir.join(cluster_file::FILE).exists() {
         return Err(nothing());
     }
     let lock = DirLock::acquire(&dir)?;
@@ -80,7 +81,7 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) ->
     for kind in [Kind::Mgmt, Kind::Sdc, Kind::Sds, Kind::Mdm] {
         let mut running = Vec::new();
         for process in processes.iter().filter(|process| process.kind == kind) {
-            if let Some(found) = children::find(layout, *process)? {
+            if let Some(found) = child_processes::find(layout, *process)? {
                 found.signal(Signal::TERM)?;
                 running.push((process, found));
             }
@@ -109,7 +110,7 @@ fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> R
     }
     let members = layout.mdm_members(cluster_file.counts().mdm);
     // `cluster.toml` is removed last, so that an interrupted `down --wipe` can be repeated.
-    let path = layout.dir().join(marker::FILE);
+    let path = layout.dir().join(cluster_file::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
     // Context clean-up is best effort: the data is already removed.
     if let Ok(path) = context::path()

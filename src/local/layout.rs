@@ -2,7 +2,7 @@
 //!
 //! A process and its directory are named after its cluster object, numbered from 1: `sds1/` holds server `sds1`.
 //! Clusters created by older builds number their directories from 0. Ports are those of "Processes and ports" in
-//! docs/ARCHITECTURE.md plus the offset.
+//! docs/dev/architecture.md plus the offset.
 
 use std::{
     fmt,

@@ -1,21 +1,21 @@
 //! `pflex up` and `pflex down`: a whole cluster on this host, each daemon a process of its own.
 //!
-//! Reading order: [`plan`] (desired state), [`layout`] and [`marker`] (paths, ports and persisted state), [`up`] with
-//! [`configs`], [`children`], [`populate`] and [`contexts`], then [`down`].
+//! Reading order: [`plan`] (desired state), [`layout`] and [`cluster_file`] (paths, ports and persisted state), [`up`] with
+//! [`configs`], [`child_processes`], [`populate`] and [`contexts`], then [`down`].
 //!
 //! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.
 
-mod children;
+mod child_processes;
+mod cluster_file;
 mod configs;
 mod console;
 mod contexts;
 mod dir_lock;
 mod down;
 mod layout;
-mod marker;
 mod plan;
 mod populate;
-mod ports;
+mod port_check;
 mod up;
 
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! Computes what `up` starts, from its flags and the directory's existing cluster. Pure.
 
 use super::{
+    cluster_file::ClusterFile,
     layout::{self, Counts, MAX_OFFSET},
-    marker::ClusterFile,
 };
 use crate::{
     error::{Exit, Failure},

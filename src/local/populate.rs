@@ -15,14 +15,14 @@ use pflex_proto::pb::{
 };
 
 use super::{
-    children::Children,
+    child_processes::Children,
     layout::{Kind, Layout, Process},
 };
 use crate::{
     cli::transfer::nbd,
-    client::{Freshness, Session, ask, change},
+    daemon_probe::{self, ProbeResult},
     error::{Exit, Failure, one_line},
-    probe::{self, ProbeResult},
+    mdm_client::{Freshness, Session, ask, change},
     units::format_duration,
 };
 
@@ -168,9 +168,9 @@ impl StartupWaiter<'_> {
             loop {
                 self.children.check(self.layout)?;
                 let opened = match process.kind {
-                    Kind::Sds => opened_devices(probe::server(endpoint.clone(), POLL_TIMEOUT, tls).await),
+                    Kind::Sds => opened_devices(daemon_probe::server(endpoint.clone(), POLL_TIMEOUT, tls).await),
                     Kind::Mdm | Kind::Sdc | Kind::Mgmt => {
-                        match probe::client(endpoint.clone(), POLL_TIMEOUT, tls).await {
+                        match daemon_probe::client(endpoint.clone(), POLL_TIMEOUT, tls).await {
                             ProbeResult::Serving(_) => Some(Vec::new()),
                             ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
                         }

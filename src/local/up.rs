@@ -16,26 +16,27 @@ use pflex_proto::pb::ClusterStatus;
 use uuid::Uuid;
 
 use super::{
-    children::{self, Children},
-    cluster_dir, configs, console,
+    child_processes::{self, Children},
+    cluster_dir,
+    cluster_file::ClusterFile,
+    configs, console,
     contexts::{self, ContextSwitch},
     dir_lock::DirLock,
     down,
     layout::{Counts, DirectoryNumbering, Kind, Layout, Process},
-    marker::ClusterFile,
     plan::{Plan, UpFlags, parse_device_size, plan},
     populate::{self, StartupWaiter},
-    ports,
+    port_check,
 };
 use crate::{
-    client::{DEFAULT_TIMEOUT, Session},
+    cluster_selection::Target,
     context::{self, ContextFile},
     daemon,
     error::{Exit, Failure},
-    logins, members,
-    options::Options,
+    global_options::Options,
+    logins, mdm_address_cache,
+    mdm_client::{DEFAULT_TIMEOUT, Session},
     output::{self, Document, Format, Record},
-    target::Target,
     trace::Trace,
     units::format_size,
 };
@@ -180,7 +181,7 @@ impl Up {
         if is_new {
             check_unused(&layout, plan.counts)?;
         }
-        let alive = children::running_processes(&layout, &processes)?;
+        let alive = child_processes::running_processes(&layout, &processes)?;
         if let Some(otlp) = otlp.map(|url| Some(url).filter(|url| !url.is_empty()))
             && otlp != cluster_file.otlp
         {
@@ -199,7 +200,7 @@ impl Up {
             }
             if let Err(taken) = check_ports(&layout, process) {
                 // The daemon may have been started since the first check; it takes its pid file before its ports.
-                if children::find(&layout, process)?.is_some() {
+                if child_processes::find(&layout, process)?.is_some() {
                     continue;
                 }
                 return Err(taken);
@@ -392,14 +393,14 @@ impl Up {
         for process in &self.to_start {
             drop(down::remove(&self.layout.process_dir(*process)));
         }
-        drop(std::fs::remove_file(self.layout.dir().join(super::marker::FILE)));
+        drop(std::fs::remove_file(self.layout.dir().join(super::cluster_file::FILE)));
         true
     }
 
     /// Drops the cached id and login of an earlier cluster on these ports, which this cluster would reject.
     fn forget_earlier_cluster(&self) {
         let mdm = self.layout.mdm_members(self.plan.counts.mdm);
-        members::forget_others(self.marker.cluster_id, &mdm);
+        mdm_address_cache::forget_others(self.marker.cluster_id, &mdm);
         if !self.marker.complete {
             logins::forget_stale(&mdm);
         }
@@ -511,7 +512,7 @@ fn check_unused(layout: &Layout, counts: Counts) -> Result<(), Failure> {
 }
 
 fn check_ports(layout: &Layout, process: Process) -> Result<(), Failure> {
-    layout.ports(process).iter().try_for_each(|(plane, endpoint)| ports::check_free(process, plane, endpoint))
+    layout.ports(process).iter().try_for_each(|(plane, endpoint)| port_check::check_free(process, plane, endpoint))
 }
 
 /// Builds the error for MDMs whose store is missing: with a new store under its old id, an MDM could vote twice (S18).

@@ -12,7 +12,7 @@ mod yaml;
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use pflex_common::escape;
+use pflex_common::display::escape;
 pub(crate) use record::{Record, Value};
 
 use crate::error::Failure;

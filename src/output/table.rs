@@ -1,6 +1,6 @@
 //! Tables for people: columns two blanks apart, and a page of `key: value` lines for one object.
 
-use pflex_common::escape;
+use pflex_common::display::escape;
 
 use super::record::{Field, Record};
 

@@ -3,9 +3,9 @@
 //! It automates the manual steps: `cluster init` or `--join` as the service account, moving the configuration to
 //! `/etc/pflex`, and `systemctl enable --now`. Completed steps are skipped, so an interrupted run can be repeated.
 
-mod account;
-mod trust;
-mod unit;
+mod service_account;
+mod systemd_unit;
+mod trust_ca;
 
 use std::{
     fs,
@@ -19,13 +19,13 @@ use pflex_common::net::Endpoint;
 
 use crate::{
     context::{self, ContextFile},
-    daemon::{Role, Settings, check::unreachable_name},
+    daemon::{Role, Settings, config_check::unreachable_name},
     error::{Exit, Failure},
-    options::Options,
+    global_options::Options,
     text_file,
     units::{parse_host, parse_size},
 };
-use account::Account;
+use service_account::Account;
 
 /// The context by which root's commands find the cluster.
 const CONTEXT: &str = "system";
@@ -91,9 +91,9 @@ pub(crate) struct Join {
 
 pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     let (role, join, more) = match verb {
-        Verb::Trust { file } => return trust::install(&file),
-        Verb::GrantDisks => return unit::grant_disks(),
-        Verb::Mounts { role } => return unit::print_mounts(role),
+        Verb::Trust { file } => return trust_ca::install(&file),
+        Verb::GrantDisks => return systemd_unit::grant_disks(),
+        Verb::Mounts { role } => return systemd_unit::print_mounts(role),
         Verb::Init { address } => {
             let words = ["cluster", "init", "--for-service", &address_flag(&address)?].map(ToOwned::to_owned);
             return set_up(Role::Mdm, &words, None, options);
@@ -153,7 +153,7 @@ fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) 
     if let Err(failure) = add_context(role, &settings) {
         eprintln!("cannot add the cluster to root's context file: {failure}");
     }
-    unit::start(role, &settings, options.timeout.unwrap_or(STARTUP_TIMEOUT))?;
+    systemd_unit::start(role, &settings, options.timeout.unwrap_or(STARTUP_TIMEOUT))?;
     eprintln!("{} is running and starts at boot; its configuration is {}", role.unit(), config.display());
     Ok(())
 }

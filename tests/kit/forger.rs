@@ -6,6 +6,7 @@ use std::{
 };
 
 use pflex_proto::{
+    auth::io_token::SessionKey,
     codec::Wire,
     data::{
         FlushReply, FlushRequest, Hello, HelloReply, OLDEST_PROTOCOL_VERSION, OpenSession, Peer, ReadReply,
@@ -13,7 +14,6 @@ use pflex_proto::{
     },
     frame::{FrameHeader, FrameKind, HEADER_SIZE, encode_frame, encode_frame_with},
     ids::{ClusterId, DeviceId, ProcessId, SdcId},
-    token::SessionKey,
 };
 
 use super::io::TIMEOUT;

@@ -3,10 +3,10 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 
 pub(crate) mod browser;
+pub(crate) mod byte_search;
 pub(crate) mod forger;
 pub(crate) mod io;
 pub(crate) mod relay;
-pub(crate) mod search;
 pub(crate) mod secrets;
 
 use std::{

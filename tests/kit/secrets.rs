@@ -5,12 +5,12 @@ use pflex_common::{
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
+    auth::io_token::KEY_SIZE,
     ids::ClusterId,
     pb::{
         ComponentKind, KeysRequest, RegisterRequest, SecretKey, discovery_client::DiscoveryClient,
         tokens_client::TokensClient,
     },
-    token::KEY_SIZE,
 };
 
 use super::{Cluster, io::TIMEOUT};

@@ -113,7 +113,10 @@ impl Program {
         let library = std::env::current_exe().unwrap().with_file_name("libpflex.so");
         symlink(&library, cluster.dir().join("libpflex.so.1")).unwrap();
         let (program, mut gcc) = (cluster.dir().join("application"), Command::new("gcc"));
-        gcc.args("-std=c11 -Wall -Wextra -Werror -pedantic -pthread -Iclient/include tests/library/app.c".split(' '));
+        gcc.args(
+            "-std=c11 -Wall -Wextra -Werror -pedantic -pthread -Ifrontends/client/include tests/library/app.c"
+                .split(' '),
+        );
         gcc.arg("-L").arg(library.parent().unwrap()).args(["-lpflex", "-Wl,-rpath,$ORIGIN", "-o"]).arg(&program);
         let output = gcc.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
         assert!(output.status.success(), "{}", stderr(&output));

@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
 use crate::{
-    allocation::{BLOCKS_PER_CHUNK, Chain},
+    allocation_model::{BLOCKS_PER_CHUNK, Chain},
     attach,
     kit::{
         Cluster, Daemon,

@@ -3,19 +3,19 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod allocation;
+mod allocation_model;
 mod backups;
+mod basic_operations;
 mod capacity;
-mod cases;
 mod dry_runs;
-mod input;
+mod export_import;
 #[path = "../kit/mod.rs"]
 mod kit;
 mod lost_mdms;
 mod model;
 mod random;
 mod schedules;
-mod transfers;
+mod user_input;
 
 use kit::{Cluster, io::disk_of, stderr};
 use pflex_jepsen::nbd::NbdClient;

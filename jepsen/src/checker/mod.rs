@@ -1,16 +1,16 @@
 //! The consistency checkers. They read only the history, and know nothing about the product.
 //!
 //! [`operations`] pairs invocations with completions, and reports reads that no order can explain: torn blocks and
-//! values that were never written. [`overwritten`] reports stale reads and lost acknowledged writes, each with the
-//! write that proves it. [`linear`] is the full linearizability check. The first two give fast, readable diagnoses of
+//! values that were never written. [`stale_reads`] reports stale reads and lost acknowledged writes, each with the
+//! write that proves it. [`linearizability`] is the full linearizability check. The first two give fast, readable diagnoses of
 //! histories that are not linearizable.
 //!
 //! Each block is checked separately, because linearizability is a local property (Herlihy and Wing 1990, theorem 1).
 
 mod finding;
-mod linear;
+mod linearizability;
 mod operations;
-mod overwritten;
+mod stale_reads;
 
 #[cfg(test)]
 mod tests;
@@ -60,8 +60,8 @@ pub fn check(events: &[Event]) -> Result<Report, HistoryError> {
     for block in operations::by_block(all) {
         let (register, mut broken) = operations::register_history(block);
         report.findings.append(&mut broken);
-        report.findings.extend(overwritten::check(&register));
-        report.findings.extend(linear::check(&register).err());
+        report.findings.extend(stale_reads::check(&register));
+        report.findings.extend(linearizability::check(&register).err());
     }
     Ok(report)
 }

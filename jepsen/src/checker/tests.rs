@@ -311,9 +311,9 @@ proptest! {
     fn the_search_agrees_with_trying_every_order(events in tiny()) {
         let right = brute_force(&pair(&events).unwrap());
         let (register, broken) = register(&events);
-        let found = broken.is_empty() && linear::check(&register).is_ok();
+        let found = broken.is_empty() && linearizability::check(&register).is_ok();
         prop_assert_eq!(found, right, "{:#?}", events);
         // The stale-read checker has no false positives.
-        prop_assert!(!right || overwritten::check(&register).is_empty(), "{:#?}", events);
+        prop_assert!(!right || stale_reads::check(&register).is_empty(), "{:#?}", events);
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    cut::{Link, NetworkFault},
+    network_fault::{Link, NetworkFault},
     schedule::{Edge, Fault, Round, Target},
 };
 use crate::{

@@ -1,10 +1,10 @@
 //! Named network partition scenarios, each with the behaviour that the product must show while real clients read and
-//! write. [`scene`] provides the steps and assertions that they are written in.
+//! write. [`context`] provides the steps and assertions that they are written in.
 //!
 //! A scenario breaks links, waits for the expected state, heals the network, and waits until the cluster is healthy.
 //! The clients' history is checked with the rest of the run.
 
-mod scene;
+mod context;
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     nemesis::{Direction, NetworkFault, Peers, Side},
     network::PacketAction,
 };
-pub use scene::{Outcome, ScenarioContext};
+pub use context::{Outcome, ScenarioContext};
 
 /// One network partition scenario.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@
 //! snapshots of the group or none.
 
 mod chain;
-mod promise;
+mod consistency;
 
 use std::{
     sync::{
@@ -165,7 +165,7 @@ impl Snapshotter {
         let cells = self.read(&names)?;
         for (chain, cells) in cells.iter().enumerate() {
             let allowed = before[chain]..=after[chain];
-            promise::check(cells, &allowed)
+            consistency::check(cells, &allowed)
                 .map_err(|broken| format!("{both}, chain {chain}: {broken}; it has {cells:?}"))?;
         }
         Ok(Some(Group { names, cells }))

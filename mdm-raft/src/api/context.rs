@@ -18,9 +18,15 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Status, service::Interceptor};
 
 use super::{
-    convert::SoftState, cuts::ServerStreams, dry_run, error, gate, guesses::LoginThrottle, map::MapFeed,
-    promotion::Freezes, refusals::DeniedRequests, schedules::Schedules, switch::TlsMigration,
-    temporary_mappings::TemporaryMappings, witnesses::RollbackDetector,
+    auth::{denied_requests::DeniedRequests, login_throttle::LoginThrottle},
+    convert::SoftState,
+    dry_run, error,
+    map_watch::MapFeed,
+    middleware,
+    recovery::{forced_promotion::Freezes, rollback_detection::RollbackDetector},
+    snapshot::{barrier::ServerStreams, schedules::Schedules},
+    tls::migration_state::TlsMigration,
+    volume::temporary_mappings::TemporaryMappings,
 };
 use crate::{
     command::{Answer, Body, Command, FIRST_VERSION, Request},
@@ -229,7 +235,7 @@ impl Api {
         let command = EncodedCommand::from(command);
         let (deadline, mut pause) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
         let outcome = loop {
-            gate::check_deadline()?;
+            middleware::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
                 Ok(outcome) => break outcome,
                 // Nothing was appended to the log, so a retry is safe.
@@ -275,7 +281,7 @@ impl Api {
         }
         let (deadline, mut pause) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
         loop {
-            gate::check_deadline()?;
+            middleware::check_deadline()?;
             match self.0.group.read_barrier().await {
                 Ok(()) => return Ok(self.0.group.read_stale(f)),
                 Err(ReadError::NotLeader { leader: None, .. }) => self.wait_for_election(deadline, &mut pause).await?,

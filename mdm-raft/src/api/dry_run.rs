@@ -188,6 +188,6 @@ mod tests {
     fn only_listed_methods_have_a_dry_run() {
         assert_eq!(real_path("/dry-run/pflex.v1.Admin/DeleteVolume").unwrap(), "/pflex.v1.Admin/DeleteVolume");
         assert_eq!(real_path("/dry-run/pflex.v1.Cluster/TransferLeader"), None);
-        assert!(METHODS.iter().all(|method| pflex_proto::roles::METHODS.contains(method)));
+        assert!(METHODS.iter().all(|method| pflex_proto::auth::roles::METHODS.contains(method)));
     }
 }

@@ -6,56 +6,34 @@
 //! Invariants: a service does not duplicate decisions of `state::apply`; this MDM proposes a mutating call at most once
 //! per request id; an outcome that it could not learn is reported as unknown.
 
-mod access;
 mod admin;
-mod backup;
+mod auth;
+mod background_jobs;
 mod cluster;
 pub(crate) mod context;
 pub(crate) mod convert;
-mod cuts;
-mod discovery;
 mod dry_run;
-mod encryption;
 mod error;
-mod gate;
-mod guesses;
-mod insight;
-mod joining;
-mod lists;
-mod liveness;
-mod log_filter;
-mod map;
-mod membership;
-mod passwords;
-mod placement;
-mod promotion;
-mod reach;
+mod health;
+mod map_watch;
+mod middleware;
+mod pagination;
+mod pg_reconfiguration;
 mod recovery;
-mod refusals;
-mod refused;
-mod relocation;
-mod schedules;
 mod sessions;
-mod snapshots;
-mod stalls;
-mod switch;
-mod temporary_mappings;
-#[cfg(test)]
-mod tests;
-mod tokens;
+mod snapshot;
+mod tls;
 mod topology;
-mod users;
-mod vitals;
-mod volume_keys;
-mod watched;
-mod witnesses;
-mod work;
+mod volume;
 
 pub use context::{Api, Limits};
-pub use map::MapFeed;
-use map::MapService;
+use dry_run::DryRuns;
+pub use map_watch::MapFeed;
+use map_watch::MapService;
+use middleware::RequestMiddleware;
 
 use pflex_proto::{
+    auth::roles,
     pb::{
         admin_server::AdminServer, cluster_server::ClusterServer, cuts_server::CutsServer,
         discovery_server::DiscoveryServer, insight_server::InsightServer, joining_server::JoiningServer,
@@ -67,12 +45,8 @@ use pflex_proto::{
         topology_server::TopologyServer, users_server::UsersServer, vitals_server::VitalsServer,
         volume_keys_server::VolumeKeysServer, work_server::WorkServer,
     },
-    roles,
 };
 use tonic::service::{Routes, RoutesBuilder, interceptor::InterceptedService};
-
-use dry_run::DryRuns;
-use gate::RequestMiddleware;
 
 /// The request size limit of services that take only names, numbers and a few addresses.
 const MAX_SMALL_REQUEST_BYTES: usize = 64 << 10;
@@ -83,22 +57,22 @@ const MAX_USAGE_REPORT_BYTES: usize = 32 << 20;
 
 /// Hashes a password outside any request: the first password of a new cluster.
 pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Status> {
-    passwords::hash(password, rand::random(), &Default::default()).await
+    auth::password_hashing::hash(password, rand::random(), &Default::default()).await
 }
 
 /// Builds the routes of the client port, including health and reflection, and starts the API's background tasks.
 ///
 /// # Panics
 ///
-/// If a method is missing from the authorization table in `pflex_proto::roles`. Tests catch this before a release.
+/// If a method is missing from the authorization table in `pflex_proto::auth::roles`. Tests catch this before a release.
 pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error> {
     let unlisted = roles::unlisted_methods();
-    assert!(unlisted.is_empty(), "`pflex_proto::roles` does not say who may call {unlisted:?}");
-    tokio::spawn(refusals::flush_periodically(api.clone(), api.shutdown().clone()));
-    tokio::spawn(cuts::run(api.clone()));
-    tokio::spawn(schedules::run(api.clone()));
-    tokio::spawn(stalls::run(api.clone()));
-    tokio::spawn(temporary_mappings::run(api.clone()));
+    assert!(unlisted.is_empty(), "`pflex_proto::auth::roles` does not say who may call {unlisted:?}");
+    tokio::spawn(auth::denied_requests::flush_periodically(api.clone(), api.shutdown().clone()));
+    tokio::spawn(snapshot::barrier::run(api.clone()));
+    tokio::spawn(snapshot::schedules::run(api.clone()));
+    tokio::spawn(health::stalls::run(api.clone()));
+    tokio::spawn(volume::temporary_mappings::run(api.clone()));
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pflex_proto::pb::DESCRIPTORS)

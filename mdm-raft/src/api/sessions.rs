@@ -3,7 +3,7 @@
 use pflex_proto::pb::{OpenClientReply, OpenClientRequest, sessions_server::Sessions};
 use tonic::{Request, Response, Status};
 
-use super::{Api, access::Caller, error};
+use super::{Api, auth::access_control::Caller, error};
 use crate::{
     command::{Answer, Body, proto},
     state::limits::SESSION_IDLE_MS,

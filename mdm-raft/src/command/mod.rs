@@ -4,16 +4,16 @@
 //! They are protobuf messages because they are persisted and read by later versions. Only `state::apply` defines their
 //! meaning. API services create commands with a client session, and the leader creates its own without one.
 
-mod references;
-pub mod releases;
+mod id_references;
+pub mod release_versions;
 
 use std::fmt;
 
 use pflex_proto::ids::{ClientId, ClientSequence, Revision};
 
 pub use crate::pb::pflex::mdm::log::v1 as proto;
+pub use id_references::PROPERTIES_VERSION;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
-pub use references::PROPERTIES_VERSION;
 
 /// The newest command version this binary applies.
 pub const COMMAND_VERSION: u32 = 9;

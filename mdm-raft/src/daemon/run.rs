@@ -9,24 +9,23 @@ use pflex_common::{
     shutdown::Shutdown,
     telemetry::{
         self,
+        http_pages::{Health, Pages},
         logs::Reporter,
-        pages::{Health, Pages},
         rpc::ServerLayer,
     },
 };
 use pflex_proto::pb::ComponentKind;
 
 use super::{
-    MdmConfig,
-    announce::{Announcement, announce},
-    asks, join, readdress, self_renewal,
+    MdmConfig, auto_add_node, certificate_renewal, join, readdress,
+    registration::{Announcement, announce},
 };
 use crate::{
     api::{self, Api, MapFeed},
     liveness::Liveness,
     metrics,
     raft::{GroupConfig, MemberStatus, MembershipError, OpenError, RaftGroup, StoreError, StoreIdentity},
-    upkeep,
+    reconciler,
 };
 
 /// The grace period for requests in flight at shutdown.
@@ -165,11 +164,11 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         serving.clone(),
     );
     let routes = api::routes(&api).await?;
-    tokio::spawn(self_renewal::run(config.clone(), api.clone(), serving.clone()));
-    let reconciling = upkeep::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
+    tokio::spawn(certificate_renewal::run(config.clone(), api.clone(), serving.clone()));
+    let reconciling = reconciler::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
     tokio::spawn(reconciling);
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));
-    tokio::spawn(asks::request_membership(config.clone(), group.clone(), serving.clone()));
+    tokio::spawn(auto_add_node::request_membership(config.clone(), group.clone(), serving.clone()));
 
     let _published = metrics::publish(api.clone());
     let connections = ConnectionLimits::new(config.limits.connections);

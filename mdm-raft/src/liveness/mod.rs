@@ -7,21 +7,21 @@
 //!
 //! This module takes no action: `reconciler` turns its findings into commands.
 
-pub(crate) mod brake;
-mod clocks;
-mod device;
-mod handle;
-pub(crate) mod progress;
-pub(crate) mod reports;
-pub(crate) mod slow;
+mod clock_skew;
+mod device_state;
+pub(crate) mod health_reports;
+pub(crate) mod mass_failure_guard;
+pub(crate) mod progress_timers;
+mod shared_tracker;
+pub(crate) mod slow_disks;
 mod stall;
 pub(crate) mod tracker;
 
-pub use handle::Liveness;
-pub use reports::Reports;
+pub use health_reports::Reports;
+pub use shared_tracker::Liveness;
 
-pub(crate) use device::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
-pub(crate) use handle::StreamId;
-pub(crate) use reports::MAX_METRICS;
+pub(crate) use device_state::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
+pub(crate) use health_reports::MAX_METRICS;
+pub(crate) use shared_tracker::StreamId;
 pub(crate) use stall::{Condition, Stall};
 pub(crate) use tracker::{ParsedHeartbeat, ProcessStatus};

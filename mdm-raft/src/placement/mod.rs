@@ -10,14 +10,14 @@
 //! `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients cannot
 //! reach).
 
-mod balance;
-mod plan;
+mod primary_balance;
+mod primary_reachability;
 mod quota;
-mod reach;
 mod rebalance;
-mod rehome;
+mod rebalance_plan;
+mod rebuild_targets;
 #[cfg(test)]
-mod rehome_tests;
+mod rebuild_targets_tests;
 #[cfg(test)]
 mod tests;
 
@@ -25,11 +25,11 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 
-pub use balance::balance_primaries;
-pub use plan::{Plan, plan};
-pub use reach::{UnreachableCount, UnreachableCounts, reachable_primaries};
+pub use primary_balance::balance_primaries;
+pub use primary_reachability::{UnreachableCount, UnreachableCounts, reachable_primaries};
 pub use rebalance::{Move, rebalance};
-pub use rehome::{DisplacedReplica, choose_targets};
+pub use rebalance_plan::{Plan, plan};
+pub use rebuild_targets::{DisplacedReplica, choose_targets};
 
 /// Servers that fail together. No two replicas of a PG are in the same fault domain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -105,7 +105,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
             *copy = step.to;
         }
     }
-    balance::spread_primaries(&mut groups);
+    primary_balance::spread_primaries(&mut groups);
     Some(groups)
 }
 

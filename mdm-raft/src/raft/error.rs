@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use pflex_common::{durable::DurableError, wal::WalError};
+use pflex_common::{durable_file::DurableError, wal::WalError};
 use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 
 /// Why a store could not be created, opened or written. Each message is one line that names the problem, the path and,

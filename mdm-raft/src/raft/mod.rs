@@ -9,35 +9,35 @@
 //! - the log is purged only up to a durable snapshot;
 //! - nothing is retried after a failed sync: the process stops.
 
-pub mod clock;
 pub mod codec;
-mod durable;
+mod disk_space;
+mod durable_fs;
 mod error;
 mod fatal;
 pub mod group;
-mod identity;
 pub mod log_store;
+pub mod log_time;
 pub mod network;
+mod offline_store;
 mod restore;
 pub mod snapshot;
-mod space;
+mod stage_timings;
 pub mod state_store;
-mod steps;
-mod stopped;
+mod store_identity;
 #[cfg(test)]
 mod tests;
 pub mod types;
 
+pub use disk_space::{DiskSpace, SpaceLevel};
 pub use error::StoreError;
 pub use fatal::{FatalHook, stop_process};
 pub use group::{
     Committed, Group as RaftGroup, GroupConfig, GroupStatus, LeaderInfo, LeaderView, MemberStatus, MembershipError,
     OpenError, ProposeError, ReadError, Role,
 };
-pub use identity::StoreIdentity;
-pub use network::links::FaultInjector;
-pub use space::{DiskSpace, SpaceLevel};
-pub use steps::StageLatencies;
-pub use stopped::OfflineStore;
+pub use network::fault_injection::FaultInjector;
+pub use offline_store::OfflineStore;
+pub use stage_timings::StageLatencies;
+pub use store_identity::StoreIdentity;
 pub(crate) use types::EncodedCommand;
 pub use types::MdmNode;

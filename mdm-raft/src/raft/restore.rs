@@ -10,12 +10,12 @@ use openraft::{Membership as RaftMembership, vote::RaftLeaderId as _};
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{
-    durable,
+    durable_fs,
     error::StoreError,
-    identity::{self, Phase, StoreIdentity},
     log_store::LogStore,
     snapshot::{self, SnapshotStore},
     state_store::{AppliedPosition, StateStore},
+    store_identity::{self, Phase, StoreIdentity},
     types::{LeaderId, LogId, MdmNode, StoredMembership, Vote},
 };
 use crate::state::State;
@@ -36,9 +36,9 @@ pub(super) fn make_store(
     beginning: InitialPosition,
 ) -> Result<(), StoreError> {
     let InitialPosition { last, revision, log_time } = beginning;
-    durable::make_dir(dir).map_err(StoreError::io("create", dir))?;
-    durable::make_private(dir);
-    identity::write(dir, identity, Phase::Creating)?;
+    durable_fs::make_dir(dir).map_err(StoreError::io("create", dir))?;
+    durable_fs::make_private(dir);
+    store_identity::write(dir, identity, Phase::Creating)?;
     // Store an uncommitted vote for itself in the initial term, so that the first election uses a later term.
     let vote = Vote { leader_id: LeaderId::new(last.leader_id.term, identity.node), committed: false };
     LogStore::create_after(dir, identity, last, vote)?;
@@ -53,5 +53,5 @@ pub(super) fn make_store(
     let snapshots = SnapshotStore::open(dir, identity.cluster)?;
     snapshot::build_now(&snapshots, &|to: &Path| database.checkpoint(to))?;
     drop(database);
-    identity::write(dir, identity, Phase::Ready)
+    store_identity::write(dir, identity, Phase::Ready)
 }

@@ -10,52 +10,48 @@
 //! - loading the rows written by all applies reproduces the state: only what `load` derives lives in memory alone;
 //! - a refused command changes nothing but its session.
 
-mod access;
-mod activation;
 mod apply;
+mod auth;
 mod capacity;
 mod check;
-mod cuts;
-mod entities;
-mod event;
-mod filling;
-mod homes;
-mod jobs;
-mod joining;
-mod layers;
 pub mod limits;
-mod lineage;
-mod missing;
+mod map_events;
 pub mod model;
-mod moving;
-mod names;
+mod name_index;
+mod object_lookup;
+mod pg_activation;
+mod pool_totals;
 mod query;
-mod reach;
+mod reachability;
+mod rebuild;
 pub mod recovery;
-mod restore;
 pub mod rows;
-mod sums;
+mod snapshot;
 pub mod table;
 #[cfg(test)]
 mod tests;
-mod tracked;
+mod tracked_table;
 mod why;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-pub use access::{AuthenticatedCaller, BearerRejection};
 pub use apply::SnapshotObstacle;
+pub use auth::{
+    bearer_token::{AuthenticatedCaller, BearerRejection},
+    join_token::{JoinApplicant, JoinRejection},
+};
 pub use capacity::{
     Allocation, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
-pub use event::{MapChange, MapEvent, ObjectRef};
-pub use homes::{MoveSuspension, RebuildOutlook, ReplicaTargets};
-pub use joining::{JoinApplicant, JoinRejection};
-pub use moving::DrainBlocker;
+pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
-pub use restore::{RestoreError, RestoredState};
+pub use rebuild::{
+    replica_moves::DrainBlocker,
+    replica_targets::{MoveSuspension, RebuildOutlook, ReplicaTargets},
+};
+pub use recovery::restore_backup::{RestoreError, RestoredState};
 pub use table::{RowChange, Table};
-pub use tracked::Tracked;
+pub use tracked_table::Tracked;
 pub use why::{Cause, Explanation};
 
 use self::{
@@ -65,13 +61,13 @@ use self::{
         NodeMetadata, Password, Pg, PgReports, Policy, Pool, Position, Properties, RejectedTokens, ReportedTree, Sdc,
         Sds, SecretRow, Session, Settings, StoredOutcome, TokenChain, TrustedCa, User, Volume, VolumeTree,
     },
-    names::NameIndex,
+    name_index::NameIndex,
+    pool_totals::PoolTotals,
     rows::{
         RowError,
         cluster::{ConfigKey, ConfigRow},
-        layers::LayersRow,
+        snapshot::LayersRow,
     },
-    sums::PoolTotals,
 };
 use crate::command::Outcome;
 

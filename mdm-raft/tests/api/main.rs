@@ -3,34 +3,18 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "the channels that are read here belong to simulated clients")]
 
-mod backup;
-mod bad_input;
-mod cluster;
-mod deposed;
-mod doubling;
-mod dry_run;
-mod exactly_once;
-mod guard;
+mod auth;
 mod health;
-mod homes;
-mod insight;
-mod layers;
-mod lists;
-mod liveness;
-mod log_time;
+mod layer_support;
 mod maintenance;
-mod map;
+mod map_watch;
 mod membership;
-mod metadata;
-mod metrics;
-mod older;
-mod ports;
+mod pg_split;
+mod rebuild;
+mod recovery;
 mod registration;
-mod revocation;
-mod sds;
-mod secrets;
+mod requests;
+mod testing;
+#[path = "testing/watch_history.rs"]
 mod told;
 mod topology;
-mod users;
-mod watch;
-mod work;

@@ -9,9 +9,9 @@ use pflex_proto::{
     status::Reason,
 };
 
-use crate::{
-    cluster::{Cluster, GIB, TIMEOUT},
-    sds::FakeSds,
+use crate::testing::{
+    fake_sds::FakeSds,
+    mdm_cluster::{Cluster, GIB, TIMEOUT},
 };
 
 async fn maintain(cluster: &Cluster, sds: &str, enter: bool) -> Result<(), MdmError> {

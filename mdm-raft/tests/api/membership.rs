@@ -24,7 +24,7 @@ use pflex_proto::{
     status::Reason,
 };
 
-use super::cluster::{Cluster, TIMEOUT};
+use super::testing::mdm_cluster::{Cluster, TIMEOUT};
 
 impl Cluster {
     pub(crate) async fn add(&self, id: u64, api: &Endpoint) -> Result<(), MdmError> {

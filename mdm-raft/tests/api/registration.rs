@@ -10,9 +10,9 @@ use pflex_proto::{
 };
 use uuid::Uuid;
 
-use crate::{
-    cluster::{Cluster, TIMEOUT},
-    sds::FakeSds,
+use crate::testing::{
+    fake_sds::FakeSds,
+    mdm_cluster::{Cluster, TIMEOUT},
 };
 
 async fn register(

@@ -1,10 +1,10 @@
-//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`ledger`]). Pure: readings and times are arguments.
+//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`tracker`]). Pure: readings and times are arguments.
 
-mod ledger;
 mod rules;
+mod tracker;
 
-pub(crate) use ledger::{AlertChange, AlertTracker};
 pub(crate) use rules::{Rule, findings};
+pub(crate) use tracker::{AlertChange, AlertTracker};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Severity {

@@ -11,7 +11,7 @@ use pflex_proto::pb::{PoolFullness, PoolRow, Reason, SdcRow, SdsRow};
 use super::{Finding, Severity};
 use crate::{
     cluster::{Certificate, ClusterPoll},
-    show::{duration, percent},
+    formatting::{duration, percent},
 };
 
 macro_rules! rules {

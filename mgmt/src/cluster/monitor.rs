@@ -26,12 +26,13 @@ use tokio::{
 };
 
 use super::{
-    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, ask, explain, fill::DeviceUsageReader, io::IoReader,
+    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, ask, device_usage::DeviceUsageReader, explain,
+    io_stats::IoReader,
 };
 use crate::{
     alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
-    samples::{Metric, TIERS},
-    show,
+    formatting,
+    metric_history::{Metric, TIERS},
     store::Store,
 };
 
@@ -119,7 +120,7 @@ impl Monitor {
     /// Acknowledges an alert. Returns `false` if it is not open.
     pub(crate) async fn acknowledge(&self, id: u64, who: &str) -> bool {
         let mut tracker = self.tracker.lock().await;
-        let change = tracker.acknowledge(id, who, show::now_ms());
+        let change = tracker.acknowledge(id, who, formatting::now_ms());
         let found = change.is_some();
         self.record_changes(&tracker, change.into_iter().collect()).await;
         found
@@ -195,7 +196,7 @@ impl Monitor {
     }
 
     async fn publish(&self, reading: Arc<ClusterPoll>, stats: ComponentStats) {
-        let now_ms = show::now_ms();
+        let now_ms = formatting::now_ms();
         let mut tracker = self.tracker.lock().await;
         let mut found = findings(&reading, |rule, object| tracker.is_open(rule, object));
         // Keep alerts for certificates not probed yet, or each console restart would resolve and raise them again.
@@ -216,7 +217,7 @@ impl Monitor {
 
     /// Handles a failed poll: reports the cluster as unresponsive, then shows stale status from any MDM that answers.
     async fn handle_poll_failure(&self, caller: &Caller, why: String) {
-        let now_ms = show::now_ms();
+        let now_ms = formatting::now_ms();
         let since_ms = self.view().unresponsive.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
         {
             let mut tracker = self.tracker.lock().await;
@@ -280,7 +281,7 @@ impl Monitor {
     }
 
     async fn store_samples(&self, values: Vec<(Metric, f64)>) {
-        if let Err(error) = self.store.put_samples(show::now_ms() / 1_000, values).await {
+        if let Err(error) = self.store.put_samples(formatting::now_ms() / 1_000, values).await {
             tracing::error!("cannot store metric samples: {error}: {:?}", std::error::Error::source(&error));
         }
     }
@@ -298,7 +299,7 @@ fn describe_poll_error(error: &MdmError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::certificates::ProbeResult;
+    use crate::cluster::certificate_expiry::ProbeResult;
 
     #[tokio::test]
     async fn a_certificate_alert_survives_a_restart_until_the_first_scan() {
@@ -327,7 +328,10 @@ mod tests {
         let points = store.points(TIERS[0], Metric::Health, 0).await.unwrap();
         assert_eq!(points.iter().map(|point| point.peak).collect::<Vec<_>>(), [HEALTH_UNRESPONSIVE]);
         let view = monitor.view();
-        assert!(view.unresponsive.is_some() && view.unresponsive_ms(show::now_ms()).is_none(), "it may be an election");
-        assert!(view.unresponsive_ms(show::now_ms() + ALERT_AFTER_MS).is_some());
+        assert!(
+            view.unresponsive.is_some() && view.unresponsive_ms(formatting::now_ms()).is_none(),
+            "it may be an election"
+        );
+        assert!(view.unresponsive_ms(formatting::now_ms() + ALERT_AFTER_MS).is_some());
     }
 }

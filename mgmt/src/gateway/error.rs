@@ -9,7 +9,7 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::status::Reason;
 use serde_json::json;
 
-use super::id::Kind;
+use super::object_id::Kind;
 use crate::cluster::explain;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;

@@ -14,21 +14,21 @@ use axum::http::{HeaderMap, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    auth::io_token::equal_in_constant_time,
     pb::{WhoAmIRequest, users_client::UsersClient},
-    token::equal_in_constant_time,
 };
 use ring::hmac;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{
     Error, Result,
-    call::{CALL_TIMEOUTS, RequestContext},
+    request_context::{CALL_TIMEOUTS, RequestContext},
     token::{LIFETIME_MS, LoggedOut, Serial, Token},
 };
 use crate::{
     cluster::{Caller, ask, is_logged_out},
+    formatting,
     login::{Credentials, LoginError, Session, Tokens},
-    show,
     web::App,
 };
 
@@ -68,7 +68,7 @@ impl Logins {
                 self.shared_session(app, user, digest, opened, from).await?
             }
         };
-        let serial = Serial { expires_ms: show::now_ms() + LIFETIME_MS, nonce: rand::random() };
+        let serial = Serial { expires_ms: formatting::now_ms() + LIFETIME_MS, nonce: rand::random() };
         // The session's cookie was discarded, so no page ever shows its CSRF token, which is the signing key here.
         Ok(Token { session: session.hash, serial }.sign(&session.csrf))
     }
@@ -76,7 +76,7 @@ impl Logins {
     /// Revokes this token. The user's other tokens stay valid.
     pub(super) async fn logout(&self, app: &App, token: &str) -> Result<()> {
         let (_, serial) = self.verify(app, token).await?;
-        locked(&self.logged_out).add(serial, show::now_ms());
+        locked(&self.logged_out).add(serial, formatting::now_ms());
         Ok(())
     }
 
@@ -97,7 +97,8 @@ impl Logins {
     }
 
     async fn verify(&self, app: &App, text: &str) -> Result<(Arc<Session>, Serial)> {
-        let is_live = |token: &Token| !locked(&self.logged_out).is_expired_or_revoked(token.serial, show::now_ms());
+        let is_live =
+            |token: &Token| !locked(&self.logged_out).is_expired_or_revoked(token.serial, formatting::now_ms());
         let token = Token::parse_unverified(text).filter(is_live).ok_or_else(session_ended)?;
         let session = app.sessions.find_by_hash(token.session, false).await.ok_or_else(session_ended)?;
         if !equal_in_constant_time(token.sign(&session.csrf).as_bytes(), text.as_bytes()) {

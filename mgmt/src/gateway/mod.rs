@@ -1,6 +1,6 @@
 //! The REST API of a Dell PowerFlex gateway, so that automation written for one works with this cluster (`docs/powerflex.md`).
 //!
-//! Reading order: without I/O [`error`], [`id`], [`name`], [`params`], [`route`] and [`token`]; then [`login`], [`call`] (one
+//! Reading order: without I/O [`error`], [`object_id`], [`name_encoding`], [`params`], [`route`] and [`token`]; then [`login`], [`request_context`] (one
 //! request of one user), [`read`] and [`change`].
 //!
 //! Invariants:
@@ -9,14 +9,14 @@
 //!   are named in a `Warning` header.
 //! - Every error is JSON.
 
-mod call;
 mod change;
 mod error;
-mod id;
 mod login;
-mod name;
+mod name_encoding;
+mod object_id;
 mod params;
 mod read;
+mod request_context;
 mod revocations;
 mod route;
 mod token;
@@ -37,7 +37,7 @@ use self::{
     params::Params,
     route::Route,
 };
-use crate::web::{App, RemoteClient, TcpPeer, unknown};
+use crate::web::{App, RemoteClient, TcpPeer, unknown_fields};
 pub(crate) use route::is_gateway_path;
 
 /// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
@@ -50,7 +50,7 @@ pub(crate) struct Gateway {
     /// The version that `/api/version` reports.
     version: String,
     /// The id of the System, once it has been read.
-    system_id: OnceCell<id::Id>,
+    system_id: OnceCell<object_id::Id>,
     logins: login::Logins,
     revocations: revocations::Revocations,
     requests: Semaphore,
@@ -79,7 +79,10 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
     let (head, body) = request.into_parts();
     let body = axum::body::to_bytes(body, MAX_BODY_BYTES).await;
     let body = body.map_err(|_| {
-        Error::malformed(format!("The body is truncated or larger than {}", crate::show::size(MAX_BODY_BYTES as u64)))
+        Error::malformed(format!(
+            "The body is truncated or larger than {}",
+            crate::formatting::size(MAX_BODY_BYTES as u64)
+        ))
     })?;
     let Gateway { version, logins, requests, .. } = &app.gateway;
     let _place = requests.try_acquire().map_err(|_| Error::unavailable("Too many requests at once; try again"))?;
@@ -114,7 +117,7 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
             let warnings: Vec<String> =
                 call.warning.get().cloned().flatten().into_iter().chain(params.ignored_fields_warning()).collect();
             if !warnings.is_empty() {
-                unknown::warn(&mut response, &warnings.join("; "));
+                unknown_fields::warn(&mut response, &warnings.join("; "));
             }
             return Ok(response);
         }

@@ -9,11 +9,10 @@ use std::{
 use serde_json::{Map, Value};
 
 use super::{
-    Error, Result,
-    id::{Id, Kind},
-    name,
+    Error, Result, name_encoding,
+    object_id::{Id, Kind},
 };
-use crate::web::unknown;
+use crate::web::unknown_fields;
 
 /// A JSON object of a request.
 #[derive(Default, Debug)]
@@ -53,7 +52,7 @@ impl Params {
     pub(super) fn ignored_fields_warning(&self) -> Option<String> {
         let read = self.keys_read();
         let ignored = self.fields.iter().filter(|(key, value)| !read.contains(*key) && !value.is_null());
-        unknown::ignored_warning(&ignored.map(|(key, _)| key.as_str()).collect::<Vec<_>>())
+        unknown_fields::ignored_warning(&ignored.map(|(key, _)| key.as_str()).collect::<Vec<_>>())
     }
 
     fn value(&self, key: &str) -> Option<&Value> {
@@ -90,7 +89,7 @@ impl Params {
 
     /// Reads a name and converts it to its cluster name.
     pub(super) fn name(&self, key: &str) -> Result<Option<String>> {
-        self.get::<String>(key)?.map(|text| name::to_cluster_name(&text)).transpose()
+        self.get::<String>(key)?.map(|text| name_encoding::to_cluster_name(&text)).transpose()
     }
 
     /// Reads a value that must be one of `words`, ignoring case.
@@ -109,7 +108,8 @@ impl Params {
 fn unsafe_field(fields: &Map<String, Value>) -> Option<String> {
     fields.iter().find_map(|(key, value)| {
         let nested = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        unknown::refusal(key, value).or_else(|| nested.iter().filter_map(Value::as_object).find_map(unsafe_field))
+        unknown_fields::refusal(key, value)
+            .or_else(|| nested.iter().filter_map(Value::as_object).find_map(unsafe_field))
     })
 }
 

@@ -19,8 +19,8 @@ use tokio::{
 
 use super::{
     Error, Result,
-    call::CALL_TIMEOUTS,
-    id::{Id, Kind},
+    object_id::{Id, Kind},
+    request_context::CALL_TIMEOUTS,
 };
 use crate::cluster::{Caller, ask};
 

@@ -6,7 +6,7 @@ use pflex_common::registration::quoted;
 
 use super::{
     Error, Result,
-    id::{Id, Kind},
+    object_id::{Id, Kind},
 };
 
 /// PowerFlex types that pflex does not have. Their lists are empty, so that a full inventory succeeds.

@@ -1,10 +1,10 @@
 //! Authentication: console sessions on top of cluster sessions. The cluster checks passwords, codes and roles; the
 //! console keeps the cluster's tokens behind a random cookie, and renews them while the session is used.
 
+mod request_auth;
 mod session;
-mod sessions;
-mod viewer;
+mod session_table;
 
+pub(crate) use request_auth::{Viewer, is_same_origin};
 pub(crate) use session::{Notice, Session, Tokens};
-pub(crate) use sessions::{Credentials, LoginError, Sessions};
-pub(crate) use viewer::{Viewer, is_same_origin};
+pub(crate) use session_table::{Credentials, LoginError, Sessions};

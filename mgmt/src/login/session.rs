@@ -10,7 +10,7 @@ use std::{
 
 use pflex_common::mdm::{MdmClient, MdmError};
 use pflex_proto::{
-    bearer::Bearer,
+    auth::bearer::Bearer,
     pb::{LoginReply, RefreshRequest, UserRole, WhoAmIRequest, users_client::UsersClient},
 };
 use tokio::{
@@ -21,7 +21,7 @@ use tonic::Status;
 
 use crate::{
     cluster::{Caller, ask, is_logged_out},
-    show,
+    formatting,
     store::SessionRow,
 };
 
@@ -138,7 +138,7 @@ impl Session {
         is_unresponsive: bool,
     ) -> Result<(Caller, OwnedRwLockReadGuard<Tokens>, bool), MdmError> {
         let mut tokens = Arc::clone(&self.tokens).read_owned().await;
-        let is_old = |tokens: &Tokens| tokens.access_until_ms < show::now_ms() + RENEW_MARGIN_MS;
+        let is_old = |tokens: &Tokens| tokens.access_until_ms < formatting::now_ms() + RENEW_MARGIN_MS;
         let mut renewed = false;
         if is_old(&tokens) && !is_unresponsive {
             drop(tokens);
@@ -174,7 +174,7 @@ impl Session {
 /// access token.
 pub(super) fn tokens(reply: &LoginReply, known: &str) -> Option<Tokens> {
     let refresh = if reply.refresh_token.is_empty() { known } else { &reply.refresh_token }.to_owned();
-    let access_until_ms = show::now_ms().saturating_add(reply.access_ms);
+    let access_until_ms = formatting::now_ms().saturating_add(reply.access_ms);
     Some(Tokens { access: reply.access_token.parse().ok()?, access_until_ms, refresh })
 }
 

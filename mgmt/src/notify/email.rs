@@ -19,8 +19,8 @@ use lettre::{
 use pflex_common::net::Endpoint;
 use serde::{Deserialize, Serialize};
 
-use super::{DELIVERY_TIMEOUT, DeliveryError, Notification, ehlo};
-use crate::{http::CaCertificate, show};
+use super::{DELIVERY_TIMEOUT, DeliveryError, Notification, smtp_ehlo};
+use crate::{formatting, http_client::CaCertificate};
 
 /// Maximum recipients, each of which gets its own message; use a mailing list for more.
 const MAX_RECIPIENTS: usize = 32;
@@ -49,7 +49,7 @@ pub(crate) struct Mail {
     to: Vec<Address>,
     /// SMTP credentials, if the server requires them.
     login: Option<Login>,
-    /// Overrides [`ehlo::default_name`].
+    /// Overrides [`smtp_ehlo::default_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ehlo_name: Option<String>,
 }
@@ -107,7 +107,7 @@ impl Mail {
 
     /// With the name to greet the server with; empty for the default.
     pub(crate) fn with_ehlo_name(self, name: &str) -> Result<Self, String> {
-        if !name.is_empty() && !ehlo::is_qualified(name) {
+        if !name.is_empty() && !smtp_ehlo::is_qualified(name) {
             return Err(format!("the EHLO name “{name}” is not fully qualified; write it like node1.example.org"));
         }
         Ok(Self { ehlo_name: (!name.is_empty()).then(|| name.to_owned()), ..self })
@@ -163,7 +163,7 @@ impl Mail {
         };
         let ehlo_name = match &self.ehlo_name {
             Some(name) => ClientId::Domain(name.clone()),
-            None => ehlo::default_name(&host, self.server.port()).await,
+            None => smtp_ehlo::default_name(&host, self.server.port()).await,
         };
         let transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host).port(self.server.port()).tls(tls);
         let transport = transport.hello_name(ehlo_name).timeout(Some(DELIVERY_TIMEOUT));
@@ -180,9 +180,9 @@ impl Mail {
             line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_SUBJECT_CHARS).collect();
         let mut text = format!("{line}\n");
         if let Some(alert) = &notification.alert {
-            text += &format!("\nRaised at {}.", show::time(alert.raised_at_ms));
+            text += &format!("\nRaised at {}.", formatting::time(alert.raised_at_ms));
             if let Some(resolved_at_ms) = alert.resolved_at_ms {
-                text += &format!("\nResolved at {}.", show::time(resolved_at_ms));
+                text += &format!("\nResolved at {}.", formatting::time(resolved_at_ms));
             }
             text += &format!(
                 "\nAlert {} of the console {}, rule {}.\n",

@@ -1,9 +1,9 @@
 //! Sends notifications of raised, escalated and resolved alerts by [`webhook`] and [`email`], where configured. Failed
 //! deliveries are retried for a while, and one channel never blocks the other. The pages show every alert regardless.
 
-mod chat;
-mod ehlo;
+mod chat_formats;
 mod email;
+mod smtp_ehlo;
 mod webhook;
 
 use std::{sync::Arc, time::Duration};
@@ -12,10 +12,10 @@ use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use crate::{
     alert::{Alert, AlertChange},
-    http,
+    http_client,
     store::Store,
 };
-pub(crate) use chat::Format;
+pub(crate) use chat_formats::Format;
 use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
 
@@ -108,13 +108,17 @@ pub(crate) struct Notifier {
 
 impl Notifier {
     pub(crate) fn new(store: Store, name: &str) -> Self {
-        Self { store, http_agent: http::agent(DELIVERY_TIMEOUT, None, &http::system_cas()), name: name.into() }
+        Self {
+            store,
+            http_agent: http_client::agent(DELIVERY_TIMEOUT, None, &http_client::system_cas()),
+            name: name.into(),
+        }
     }
 
     /// Sets the webhook URL; an empty one disables it. Without a format, the URL decides.
     pub(crate) async fn set_webhook(&self, url: &str, format: Option<Format>) -> Result<(), String> {
         if !url.is_empty() {
-            http::parse_address(url)?;
+            http_client::parse_address(url)?;
         }
         let format = format.map(Format::name).unwrap_or_default().to_owned();
         self.store.put_setting(WEBHOOK_FORMAT, format).await.map_err(|error| error.to_string())?;
@@ -253,7 +257,7 @@ impl Notifier {
                     is_retryable: false,
                 };
                 let mail = Mail::from_setting(setting).ok_or_else(damaged)?;
-                email::send(&mail, &http::system_cas(), notification, outcomes).await
+                email::send(&mail, &http_client::system_cas(), notification, outcomes).await
             }
         }
     }

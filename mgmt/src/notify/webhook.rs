@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use ureq::Agent;
 
 use super::{DeliveryError, Format, Notification};
-use crate::{http, show};
+use crate::{formatting, http_client};
 
 pub(super) fn message(notification: &Notification) -> Value {
     let Notification { console, event, alert } = notification;
@@ -17,8 +17,8 @@ pub(super) fn message(notification: &Notification) -> Value {
             "object": finding.object,
             "severity": finding.severity.as_str(),
             "text": finding.text,
-            "raised_at": show::time(alert.raised_at_ms),
-            "resolved_at": alert.resolved_at_ms.map(show::time),
+            "raised_at": formatting::time(alert.raised_at_ms),
+            "resolved_at": alert.resolved_at_ms.map(formatting::time),
         });
     }
     message
@@ -31,10 +31,10 @@ pub(super) async fn post(
     format: Option<Format>,
     notification: &Notification,
 ) -> Result<String, DeliveryError> {
-    let url = http::parse_address(url).map_err(|why| DeliveryError { why, is_retryable: false })?;
+    let url = http_client::parse_address(url).map_err(|why| DeliveryError { why, is_retryable: false })?;
     let format = format.unwrap_or_else(|| Format::detect(&url));
     let message = format.message(notification);
-    let request = agent.post(&url).config().proxy(http::proxy_to(&url)).build();
+    let request = agent.post(&url).config().proxy(http_client::proxy_to(&url)).build();
     let posting =
         tokio::task::spawn_blocking(move || request.content_type("application/json").send(message.to_string()));
     match posting.await.expect("posting does not panic and is not cancelled") {

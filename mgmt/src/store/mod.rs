@@ -5,7 +5,7 @@
 //! tokens.
 
 mod alerts;
-mod samples;
+mod metric_samples;
 mod sessions;
 mod settings;
 

@@ -18,16 +18,18 @@ use serde_json::{Value, json};
 use super::{
     App,
     action::{ACTIONS, ActionError, ActionParams},
-    lists::List,
-    pages::{status_of, status_of_error},
-    table, unknown,
-    why::Object,
+    lists::{List, table},
+    page::{
+        lists_and_forms::{status_of, status_of_error},
+        why::Object,
+    },
+    unknown_fields,
 };
 use crate::{
     cluster::{VolumeIo, ask, explain},
+    formatting,
     login::Viewer,
-    samples::{Metric, tier_for},
-    show,
+    metric_history::{Metric, tier_for},
 };
 
 /// The header that carries the CSRF token.
@@ -59,7 +61,7 @@ pub(super) async fn list(
         _ => error_response(StatusCode::BAD_REQUEST, "`format` must be `json` or `csv`"),
     };
     if let Some(warning) = &table.warning {
-        unknown::warn(&mut response, warning);
+        unknown_fields::warn(&mut response, warning);
     }
     response
 }
@@ -86,8 +88,8 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
         "writable_bytes": status.writable_bytes,
         "provisioned_bytes": status.provisioned_bytes,
         "open_alerts": view.alerts.len(),
-        "read_at": show::time(view.read_at_ms),
-        "silent_since": view.unresponsive.as_ref().map(|(since_ms, _)| show::time(*since_ms)),
+        "read_at": formatting::time(view.read_at_ms),
+        "silent_since": view.unresponsive.as_ref().map(|(since_ms, _)| formatting::time(*since_ms)),
     }))
     .into_response()
 }
@@ -137,10 +139,10 @@ pub(super) async fn samples(
         return error_response(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
     };
     let range_s = asked.range_s.unwrap_or(3_600);
-    let (tier, now_s) = (tier_for(range_s), show::now_ms() / 1_000);
+    let (tier, now_s) = (tier_for(range_s), formatting::now_ms() / 1_000);
     match app.store.points(tier, metric, now_s.saturating_sub(range_s)).await {
         Ok(points) => {
-            let point = |point: &crate::samples::Point| json!({"at": show::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
+            let point = |point: &crate::metric_history::Point| json!({"at": formatting::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
             Json(json!({"span_s": tier.span_s, "points": points.iter().map(point).collect::<Vec<_>>()})).into_response()
         }
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

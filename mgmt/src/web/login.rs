@@ -11,7 +11,7 @@ use axum::{
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::{App, guard::RemoteClient, layout::shell};
+use super::{App, page::layout::shell, security::RemoteClient};
 use crate::login::{Credentials, LoginError, Viewer, is_same_origin};
 
 /// Login parameters, from a link or the form.
@@ -44,7 +44,7 @@ pub(super) async fn login(
     Form(asked): Form<LoginParams>,
 ) -> Response {
     if !is_same_origin(&headers) {
-        return super::layout::error_page(
+        return super::page::layout::error_page(
             StatusCode::FORBIDDEN,
             "Cross-site request refused",
             "This login came from another site. Open the console directly.",
@@ -88,7 +88,7 @@ pub(super) async fn logout(
     Form(proof): Form<CsrfForm>,
 ) -> Response {
     if !viewer.is_csrf_valid(&proof.csrf) {
-        return super::layout::error_page(
+        return super::page::layout::error_page(
             StatusCode::FORBIDDEN,
             "Cross-site request refused",
             "This logout came from another site.",

@@ -3,27 +3,15 @@
 mod action;
 pub(crate) mod api;
 mod assets;
-mod backup;
-mod chart;
-mod guard;
-pub(crate) mod layout;
+mod backup_download;
 mod lists;
-mod live;
+mod live_updates;
 mod login;
-mod mappings;
-mod object;
 mod openapi;
-mod overview;
-mod pages;
-mod places;
-mod rows;
-mod schedules;
-mod snapshots;
-mod table;
+pub(crate) mod page;
+mod security;
 mod telemetry;
-mod trends;
-pub(crate) mod unknown;
-mod why;
+pub(crate) mod unknown_fields;
 
 use std::{fmt::Write as _, net::IpAddr, sync::Arc};
 
@@ -35,7 +23,7 @@ use axum::{
     response::Response,
     routing::{MethodRouter, get, post},
 };
-use pflex_common::{mdm::MdmClient, telemetry::pages::Pages};
+use pflex_common::{mdm::MdmClient, telemetry::http_pages::Pages};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -45,9 +33,9 @@ use crate::{
     notify::Notifier,
     store::Store,
 };
-pub(crate) use guard::{Connections, RemoteClient, TcpPeer};
 use lists::List;
-pub(crate) use live::MAX_STREAMS;
+pub(crate) use live_updates::MAX_STREAMS;
+pub(crate) use security::{Connections, RemoteClient, TcpPeer};
 pub(crate) use telemetry::health;
 
 /// Maximum size of a form or JSON body.
@@ -77,9 +65,9 @@ pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
         .fallback(fallback)
-        .layer(middleware::from_fn(unknown::warn_of_unknown_parameters))
+        .layer(middleware::from_fn(unknown_fields::warn_of_unknown_parameters))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::map_response(guard::harden))
+        .layer(middleware::map_response(security::harden))
         .with_state(app)
 }
 
@@ -91,7 +79,7 @@ async fn fallback(State(app): State<Arc<App>>, client: RemoteClient, request: Re
     } else if path.starts_with("/api/") {
         api::error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
     } else {
-        layout::error_page(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
+        page::layout::error_page(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
     }
 }
 
@@ -111,12 +99,12 @@ impl Routes {
 
 fn routes() -> Routes {
     let mut routes = Routes::default()
-        .route("/", get(overview::overview))
-        .route("/why", get(why::page))
+        .route("/", get(page::overview::overview))
+        .route("/why", get(page::why::page))
         .route("/login", get(login::login_page).post(login::login))
         .route("/logout", post(login::logout))
-        .route("/live", get(live::stream_updates))
-        .route("/do/{list}/{verb}", post(pages::perform))
+        .route("/live", get(live_updates::stream_updates))
+        .route("/do/{list}/{verb}", post(page::lists_and_forms::perform))
         .route("/assets/{name}", get(assets::asset))
         .route("/health", get(telemetry::serve_health))
         .route("/metrics", get(telemetry::metrics))
@@ -125,16 +113,18 @@ fn routes() -> Routes {
         .route("/api/v1/why", get(api::why))
         .route("/api/v1/volumes/busiest", get(api::busiest))
         .route("/api/v1/tokens/audit", get(api::audit))
-        .route(backup::PATH, get(backup::download))
+        .route(backup_download::PATH, get(backup_download::download))
         .route("/api/v1/openapi.json", get(async || axum::Json(openapi::document())))
         .route(ACTION, post(api::perform));
     for list in List::ALL {
-        routes = routes.route(list.path(), get(move |app, viewer, query| pages::list(list, app, viewer, query))).route(
-            &format!("/api/v1{}", list.path()),
-            get(move |app, viewer, query| api::list(list, app, viewer, query)),
-        );
+        routes = routes
+            .route(list.path(), get(move |app, viewer, query| page::lists_and_forms::list(list, app, viewer, query)))
+            .route(
+                &format!("/api/v1{}", list.path()),
+                get(move |app, viewer, query| api::list(list, app, viewer, query)),
+            );
         if let Some(noun) = list.noun() {
-            let page = move |app, viewer, name| object::object(list, noun, app, viewer, name);
+            let page = move |app, viewer, name| page::object_detail::object(list, noun, app, viewer, name);
             routes = routes.route(&format!("{}/{{name}}", list.path()), get(page));
         }
     }

@@ -14,7 +14,7 @@ const OTHER_ROUTES: [(&str, &str, &[&str]); 7] = [
     ("/api/v1/why", "An explanation of an object's state", &["object"]),
     ("/api/v1/volumes/busiest", "The volumes with the most traffic now, and their clients", &[]),
     ("/api/v1/tokens/audit", "Verification of the token audit log's hash chain; `broken_at` is 0 if it is intact", &[]),
-    (super::backup::PATH, "A backup of the cluster's metadata, as a file", &[]),
+    (super::backup_download::PATH, "A backup of the cluster's metadata, as a file", &[]),
     ("/api/v1/openapi.json", "This document", &[]),
 ];
 

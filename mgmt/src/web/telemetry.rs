@@ -8,17 +8,17 @@ use axum::{
     http::{HeaderMap, header},
     response::{IntoResponse as _, Response},
 };
-use pflex_common::telemetry::pages::{Health, PageResponse};
+use pflex_common::telemetry::http_pages::{Health, PageResponse};
 
 use super::App;
-use crate::{cluster::ClusterView, show};
+use crate::{cluster::ClusterView, formatting};
 
 /// Returns the console's own health. An unresponsive cluster is reported but does not fail the check: the console is
 /// needed most during an outage.
 pub(crate) fn health(view: &ClusterView, database: bool) -> Health {
-    let silent_ms = view.unresponsive_ms(show::now_ms());
+    let silent_ms = view.unresponsive_ms(formatting::now_ms());
     let cluster = match (silent_ms, &view.reading) {
-        (Some(silent_ms), _) => format!("no MDM leader has answered for {}", show::duration(silent_ms)),
+        (Some(silent_ms), _) => format!("no MDM leader has answered for {}", formatting::duration(silent_ms)),
         (None, None) => "no MDM leader has answered yet".to_owned(),
         (None, Some(_)) => "the MDM leader is reachable".to_owned(),
     };
@@ -48,7 +48,7 @@ mod tests {
     fn console_health_depends_only_on_its_database() {
         let view = |reading: Option<ClusterPoll>, silent_for_ms: Option<u64>| ClusterView {
             reading: reading.map(Arc::new),
-            unresponsive: silent_for_ms.map(|ms| (show::now_ms() - ms, "why".to_owned())),
+            unresponsive: silent_for_ms.map(|ms| (formatting::now_ms() - ms, "why".to_owned())),
             ..ClusterView::default()
         };
         let answers = || Some(ClusterPoll::default());

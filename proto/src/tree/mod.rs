@@ -9,12 +9,12 @@
 //! retired layer is never forgotten (L12), because a replica that was offline for long still has blocks under the old
 //! number. A layer number that a tree does not know is newer than that version of the tree.
 
-mod message;
-mod moving;
+mod protobuf;
+mod volume_move;
 
 use std::collections::BTreeSet;
 
-pub use self::moving::Move;
+pub use self::volume_move::Move;
 use crate::{
     geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     ids::{ByteOffset, ChunkIndex, LayerId},
@@ -354,6 +354,6 @@ fn blocks_before(at: ByteOffset, chunk: ChunkIndex) -> u16 {
     at.0.saturating_sub(start).div_ceil(u64::from(BLOCK_SIZE)).min(u64::from(BLOCKS_PER_CHUNK)) as u16
 }
 
-mod sent;
 #[cfg(test)]
 mod tests;
+mod wire_format;

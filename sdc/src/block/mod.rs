@@ -4,8 +4,6 @@
 //! need not be block-aligned: the primary merges partial blocks (S15).
 
 mod extents;
-#[cfg(any(test, feature = "testing"))]
-mod memory;
 mod payload;
 
 use std::future::Future;
@@ -15,9 +13,9 @@ use bytes::Bytes;
 use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
 use tokio_util::sync::CancellationToken;
 
-pub use extents::{Extent, ExtentState, Extents};
 #[cfg(any(test, feature = "testing"))]
-pub use memory::{MemoryBackend, MemoryExports};
+pub use super::testing::memory_backend::{MemoryBackend, MemoryExports};
+pub use extents::{Extent, ExtentState, Extents};
 pub use payload::{Payload, Piece};
 
 /// Consecutive bytes of a device. Never reaches past 2^64.

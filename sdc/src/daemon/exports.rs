@@ -8,19 +8,23 @@ use std::time::Duration;
 
 use pflex_common::map::{Access, ClusterMap, Limits, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
+use pflex_proto::auth::io_token::TokenMode;
+use pflex_proto::id_reference;
 use pflex_proto::ids::{SdcId, VolumeEpoch, VolumeId};
-use pflex_proto::reference;
-use pflex_proto::token::TokenMode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::keys::WrappingKeys;
-use crate::block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError};
-use crate::cipher::{SECTOR, VolumeCipher};
-use crate::engine::metered::{MeteredBackend, Usage};
-use crate::engine::plan::Layout;
-use crate::engine::{Engine, TokenKeeper, VolumeSpec};
+use super::volume_keys::WrappingKeys;
+use crate::{
+    block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError},
+    cipher::{SECTOR, VolumeCipher},
+    engine::{
+        Engine, TokenKeeper, VolumeSpec,
+        chunk_layout::Layout,
+        metered_backend::{MeteredBackend, Usage},
+    },
+};
 
 /// How long to wait for an unknown export name: the map reaches this client shortly after `volume map` returns.
 const NAME_GRACE: Duration = Duration::from_millis(500);
@@ -298,7 +302,7 @@ impl Exports for MappedVolumes {
     fn base_snapshot(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
         let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
         let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);
-        let base = match reference::id_of(snapshot) {
+        let base = match id_reference::id_of(snapshot) {
             Some(id) => map.volumes.get(&VolumeId(id))?.as_ref(),
             None => map.volume_named(&format!("{volume}@{snapshot}")).or_else(|| map.volume_named(snapshot))?,
         };

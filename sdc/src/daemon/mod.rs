@@ -11,14 +11,14 @@
 mod config;
 mod data_plane;
 mod exports;
-mod kept;
-mod keys;
-mod management;
-mod mdm;
-mod rates;
-mod reach;
-mod serve;
-mod state;
+mod io_rates;
+mod lifecycle;
+mod management_api;
+mod mdm_requests;
+mod offline_cache;
+mod reachability;
+mod state_file;
+mod volume_keys;
 
 use std::io;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use pflex_proto::ids::ClusterId;
 
 pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub use exports::MappedVolumes;
-pub use state::StateError;
+pub use state_file::StateError;
 
 /// A fatal SDC error.
 #[derive(Debug, thiserror::Error)]
@@ -101,7 +101,7 @@ pub enum SdcError {
 ///
 /// Boxed, so that the whole process is compiled with its own crate and not again with whoever runs it.
 pub fn run(config: SdcConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(serve::serve(config, tls, None, shutdown))
+    Box::pin(lifecycle::serve(config, tls, None, shutdown))
 }
 
 /// What an SDC inside an application's process has in place of data threads and NBD.
@@ -123,5 +123,5 @@ pub fn run_embedded(
     embedding: Embedding,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(serve::serve(config, tls, Some(embedding), shutdown))
+    Box::pin(lifecycle::serve(config, tls, Some(embedding), shutdown))
 }

@@ -1,10 +1,10 @@
 //! The IO engine: exposes the cluster's volumes as [block devices](crate::block::BlockBackend).
 //!
-//! A request is split by chunk ([`plan`]). Overlapping writes are serialised and given operation ids ([`ledger`]). Each
+//! A request is split by chunk ([`chunk_layout`]). Overlapping writes are serialised and given operation ids ([`write_tracker`]). Each
 //! part is sent to the primary of its placement group ([`routes`]) over the single connection to that device
 //! ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are retried until the IO deadline
-//! ([`verdict`], [`volume`]). Devices that stall IO are tracked for reporting ([`waits`]). A mapping's IOPS and
-//! bandwidth limits are applied before anything is sent ([`metered`], [`limits`]).
+//! ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting ([`io_stalls`]). A mapping's IOPS and
+//! bandwidth limits are applied before anything is sent ([`metered_backend`], [`throttle`]).
 //!
 //! Safety properties, and where they are enforced:
 //! - No write executes twice: each part keeps its operation id across retries (S7, `ledger`).
@@ -13,19 +13,18 @@
 //! - No corrupt data is returned: every read is verified against the checksums that the client computed at write time
 //!   (`volume`).
 
+pub mod chunk_layout;
 pub mod in_flight;
-pub mod ledger;
-pub mod limits;
+pub mod io_stalls;
 pub mod link;
-pub mod marks;
-pub mod metered;
-pub mod operation_tokens;
-pub mod plan;
+pub mod metered_backend;
+pub mod retry_policy;
 pub mod routes;
+pub mod throttle;
 pub mod tokens;
-pub mod verdict;
+pub mod unflushed_marks;
 pub mod volume;
-pub mod waits;
+pub mod write_tracker;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -35,9 +34,9 @@ use std::time::Duration;
 
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
 
-pub use marks::UnflushedMarks;
 pub use routes::Routes;
 pub use tokens::{TokenKeeper, TokenSource, VolumeAuth};
+pub use unflushed_marks::UnflushedMarks;
 pub use volume::{Volume, VolumeSpec};
 
 /// The identity of this SDC process.
@@ -105,10 +104,10 @@ pub struct Engine {
     timeouts: IoTimeouts,
     routes: Arc<Routes>,
     generations: Arc<Generations>,
-    operations: ledger::OperationIds,
+    operations: write_tracker::OperationIds,
     marks: UnflushedMarks,
     links: RwLock<HashMap<DeviceId, link::Link>>,
-    stalls: Arc<waits::IoStalls>,
+    stalls: Arc<io_stalls::IoStalls>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -122,7 +121,7 @@ impl Engine {
             timeouts,
             routes,
             generations: Arc::new(Generations::new(identity)),
-            operations: ledger::OperationIds::new(identity.boot),
+            operations: write_tracker::OperationIds::new(identity.boot),
             marks,
             links: RwLock::default(),
             stalls: Arc::default(),
@@ -212,7 +211,7 @@ impl Engine {
     }
 
     /// Returns the record of devices on which IO is stalled.
-    pub fn stalls(&self) -> &waits::IoStalls {
+    pub fn stalls(&self) -> &io_stalls::IoStalls {
         &self.stalls
     }
 

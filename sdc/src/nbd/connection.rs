@@ -22,21 +22,25 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, stream::FuturesUnordered};
 use pflex_common::busy_poll::BusyPoll;
 use pflex_common::clock::MonotonicTime;
-use pflex_common::{display::format_duration, size::format_size};
+use pflex_common::display::{format_duration, size::format_size};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
-use super::budget::{Account, Budget};
-use super::handshake::{NegotiatedOptions, Tls};
-use super::negotiation::{Negotiated, negotiate};
-use super::reply::{Failure, Reply};
-use super::request::{self, Command, Parsed, ReplyKind, Request};
-use super::wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation};
-use crate::block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload};
-use crate::buffers::{Output, poll_fill};
+use super::{
+    handshake::{NegotiatedOptions, Tls},
+    memory_budget::{Account, Budget},
+    negotiation::{Negotiated, negotiate},
+    reply::{Failure, Reply},
+    request::{self, Command, Parsed, ReplyKind, Request},
+    wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation},
+};
+use crate::{
+    block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload},
+    socket_buffers::{Output, poll_fill},
+};
 
 /// Maximum concurrent requests per connection. Clients keep at most 64 to 128 in flight.
 const MAX_REQUESTS: usize = 512;

@@ -14,8 +14,8 @@ pub mod request;
 pub mod server;
 pub mod wire;
 
-mod budget;
 mod connection;
+mod memory_budget;
 mod negotiation;
 mod reply;
 

@@ -12,13 +12,17 @@ use std::borrow::Cow;
 
 use pflex_proto::ids::ByteOffset;
 
-use super::request::Cookie;
-use super::wire::{
-    BASE_ALLOCATION_ID, EXTENDED_REPLY_MAGIC, ErrorCode, MAXIMUM_STRING, Mode, SIMPLE_REPLY_MAGIC,
-    STRUCTURED_REPLY_MAGIC, chunk, state,
+use super::{
+    request::Cookie,
+    wire::{
+        BASE_ALLOCATION_ID, EXTENDED_REPLY_MAGIC, ErrorCode, MAXIMUM_STRING, Mode, SIMPLE_REPLY_MAGIC,
+        STRUCTURED_REPLY_MAGIC, chunk, state,
+    },
 };
-use crate::block::{Extent, ExtentState, Payload, Piece};
-use crate::buffers::Output;
+use crate::{
+    block::{Extent, ExtentState, Payload, Piece},
+    socket_buffers::Output,
+};
 
 /// Boundaries between data and hole chunks are aligned to this, as the specification requires.
 const CHUNK_ALIGNMENT: u64 = 512;

@@ -2,13 +2,14 @@
 //! docs/nbd.md).
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod breaches;
-mod changes;
+mod block_status;
+#[path = "testing/client.rs"]
 mod client;
-mod device;
-mod documented;
-mod ending;
-mod garbage;
-mod limits;
+mod disconnects;
+mod docs_consistency;
+mod fuzz;
+mod protocol_violations;
 mod reads;
-mod status;
+mod resource_limits;
+mod testing;
+mod writes;

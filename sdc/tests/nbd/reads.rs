@@ -1,7 +1,9 @@
 //! READ in all forms: chunks, holes, DF, errors.
 
-use crate::client::*;
-use crate::device::{SIZE, Server};
+use crate::{
+    client::*,
+    testing::fake_device::{SIZE, Server},
+};
 
 const MIB: u64 = 1 << 20;
 

@@ -4,23 +4,23 @@
 //! last, its session has the newest generation of that SDC and volume (S9), and its token still allows it
 //! ([`Authorization::check_io`], checked again after a read's data is fetched, S20). A session opens only if the token is
 //! consistent with a recent MDM timestamp, which bounds the delay of a revocation that this server misses
-//! ([`freshness`]). In per-io mode, each request carries its own single-use token ([`used`], S21).
+//! ([`token_freshness`]). In per-io mode, each request carries its own single-use token ([`replay_protection`], S21).
 //!
-//! Requests rejected for a bad token are counted per sender ([`refused`]).
+//! Requests rejected for a bad token are counted per sender ([`rejection_counters`]).
 //!
 //! **Invariant (I6):** no IO executes without a valid token, and none twice.
 
-mod authority;
-mod freshness;
-mod generations;
-mod refused;
+mod authorization;
+mod rejection_counters;
+mod replay_protection;
+mod session_generations;
 mod sessions;
-mod used;
+mod token_freshness;
 
-pub(crate) use authority::{AuthContext, Authorization, IoIntent};
-pub(crate) use freshness::{LeaderTime, MAX_STAMP_DELAY, MAX_TIMESTAMP_AGE};
-pub(crate) use refused::{AdmissionError, BadTokens, Source, TokenFault, to_proto};
+pub(crate) use authorization::{AuthContext, Authorization, IoIntent};
+pub(crate) use rejection_counters::{AdmissionError, BadTokens, Source, TokenFault, to_proto};
 pub(crate) use sessions::{ConnectionId, Sessions};
+pub(crate) use token_freshness::{LeaderTime, MAX_STAMP_DELAY, MAX_TIMESTAMP_AGE};
 
 #[cfg(test)]
-pub(crate) use authority::tests::{authorization as test_authority, map as test_map};
+pub(crate) use authorization::tests::{authorization as test_authority, map as test_map};

@@ -3,16 +3,16 @@
 use std::collections::HashMap;
 
 use pflex_proto::{
+    auth::io_token::{self, Secret, SessionKey, TokenError},
     data::{IoHeader, OpenSession, RefusalCode},
     ids::{ClusterId, Generation, Member, OperationId, ProcessId, SdcId, SessionId, VolumeId},
-    token::{self, Secret, SessionKey, TokenError},
 };
 
 use super::{
-    authority::{AuthContext, Authorization, IoIntent},
-    generations::{Generations, Superseded},
-    refused::{AdmissionError, TokenFault},
-    used::UsedTokens,
+    authorization::{AuthContext, Authorization, IoIntent},
+    rejection_counters::{AdmissionError, TokenFault},
+    replay_protection::UsedTokens,
+    session_generations::{Generations, Superseded},
 };
 
 /// Maximum sessions per connection. An SDC has one for each volume it uses.
@@ -90,7 +90,7 @@ impl Sessions {
         now: AuthContext<'_>,
     ) -> Result<OpenedSession, AdmissionError> {
         let (token, token_key) =
-            token::verify(&request.token, &self.secrets).map_err(|error| verification_error(&error))?;
+            io_token::verify(&request.token, &self.secrets).map_err(|error| verification_error(&error))?;
         let authorization = Authorization::new(token, self.cluster, sdc, process, request.volume, now)?;
         if request.generation.process != process {
             let why = "the session generation belongs to another process";
@@ -160,7 +160,7 @@ impl Sessions {
         let authorization = match brings {
             None => session.authorization.clone(),
             Some((signed, operation)) => {
-                let (token, _) = token::verify(signed, &self.secrets).map_err(|error| verification_error(&error))?;
+                let (token, _) = io_token::verify(signed, &self.secrets).map_err(|error| verification_error(&error))?;
                 Authorization::for_operation(token, &session.authorization, self.own, operation, now)?
             }
         };
@@ -198,17 +198,17 @@ fn verification_error(error: &TokenError) -> AdmissionError {
 #[cfg(test)]
 mod tests {
     use pflex_proto::{
+        auth::io_token::{Plan, Rights, Token, TokenKey, TokenMode},
         ids::{
             ByteOffset, ChunkId, ChunkIndex, DeviceId, Epoch, Incarnation, KeyId, LayerId, LogTime, PgId, PoolId,
             SdsId, TokenId, VtreeId,
         },
-        token::{Plan, Rights, Token, TokenKey, TokenMode},
     };
 
     use super::*;
     use crate::admission::{
-        authority::tests::{map, token},
-        freshness::LeaderTime,
+        authorization::tests::{map, token},
+        token_freshness::LeaderTime,
     };
 
     const CONNECTION: ConnectionId = ConnectionId(1);

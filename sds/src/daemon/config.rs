@@ -4,9 +4,9 @@ use std::{path::PathBuf, time::Duration};
 
 use pflex_common::{
     busy_poll::{BUSY_POLL_US, MAX_BUSY_POLL_US},
+    display::size::format_size,
     net::{Endpoint, Port, PortConfig, resolve_ports},
     registration::{is_legal_name, quoted},
-    size::format_size,
 };
 use serde::{Deserialize, Serialize};
 

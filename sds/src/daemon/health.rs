@@ -8,7 +8,7 @@ use pflex_common::{
     histogram::Snapshot,
     host,
     mdm::CallTimeouts,
-    telemetry::pages::Health,
+    telemetry::http_pages::Health,
 };
 use pflex_proto::pb::{
     ComponentKind, DeviceStats, HealthReport, Latency, LatencyBucket, Metric, RefusedDevice, SdsStats, SdsStatsRequest,

@@ -5,33 +5,24 @@
 //! S2) before it is registered. Its data thread starts with the id that the MDM assigned. If the MDMs are not up yet,
 //! the process waits for them.
 
-mod acceptor;
-mod catalog;
+mod cluster_identity;
 mod config;
-mod cuts;
+mod data_port;
 mod devices;
+mod grpc_ports;
 mod health;
-mod identity;
-mod incomplete;
-mod liveness;
-mod planes;
-mod proposals;
+mod heartbeat;
+mod lifecycle;
+mod mdm_reports;
 mod recovery;
-mod refused;
 mod registration;
-mod reload;
-mod reopen;
-mod reports;
-mod roster;
-mod serve;
-mod service;
-mod watchdog;
+mod snapshot_barrier;
 
 use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Instant};
 
 use futures::future::BoxFuture;
 use pflex_common::{
-    durable::DurableError,
+    durable_file::DurableError,
     mdm::MdmClient,
     net::{self, TlsContext},
     registration::Takeover,
@@ -42,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 pub use config::{ConfigError, ConfigFile, DeviceFile, SdsConfig};
-pub use reload::Reload;
+pub use devices::hot_add::Reload;
 
 use crate::{
     store::{MetaError, OpenError},
@@ -138,12 +129,12 @@ pub(crate) struct Server {
     pub(crate) id: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) client: MdmClient,
-    pub(crate) inventory: roster::DeviceInventory,
+    pub(crate) inventory: devices::inventory::DeviceInventory,
     pub(crate) started: Instant,
     /// Whether a newer process of this SDS has registered.
     pub(crate) takeover: Takeover,
     /// The log time as last reported by an MDM leader.
-    pub(crate) log_time: liveness::SharedLogTime,
+    pub(crate) log_time: heartbeat::SharedLogTime,
     /// The cluster generation that this server registered with.
     pub(crate) generation: ClusterGeneration,
     /// Cancelled when the cluster turns out to have a newer generation, after a restore from backup.
@@ -184,7 +175,7 @@ struct ReopenState {
     entries: Vec<DeviceFile>,
     /// Devices to reinitialise if they are incomplete.
     to_reinitialize: BTreeSet<DeviceUuid>,
-    backoff: reopen::ReopenBackoff,
+    backoff: devices::reopen::ReopenBackoff,
 }
 
 /// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration.
@@ -199,18 +190,18 @@ pub fn run(
     mut reload: Reload,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<(), SdsError>> {
-    if !pflex_proto::token::IS_CHECKED {
+    if !pflex_proto::auth::io_token::IS_CHECKED {
         warn!("benchmark build: authorisation is disabled, so any client can read and write every volume");
     }
     Box::pin(async move {
         let mut carried = ReopenState {
             entries: config.devices.clone(),
             to_reinitialize: BTreeSet::new(),
-            backoff: reopen::ReopenBackoff::default(),
+            backoff: devices::reopen::ReopenBackoff::default(),
         };
         loop {
             config.devices.clone_from(&carried.entries);
-            match serve::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut carried).await? {
+            match lifecycle::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut carried).await? {
                 ExitReason::Stopped => return Ok(()),
                 ExitReason::DevicesAvailable(why) => warn!(sds = %config.name, why, "retrying the refused devices"),
                 ExitReason::PgsStuck(why) => error!(sds = %config.name, why, "reopening all devices"),

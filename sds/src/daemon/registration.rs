@@ -20,10 +20,10 @@ use pflex_proto::{
 };
 
 use super::{
-    SdsConfig, SdsError, catalog,
+    SdsConfig, SdsError,
+    cluster_identity::Identity,
     devices::{MdmDeviceRecord, OpenContext, OpenDevice},
-    identity::Identity,
-    recovery::Reporter,
+    recovery::{map_catalog, report_pg_configs::Reporter},
 };
 
 /// Delay between attempts to report to, and register with, a restored cluster.
@@ -215,7 +215,7 @@ impl Registration<'_> {
 
     async fn offer_catalog(&self, identity: &Identity) -> Result<(), MdmError> {
         let followed = identity.generation().max(ClusterGeneration(self.offered_to.load(Ordering::Relaxed)));
-        if let Some(generation) = catalog::offer(self.config, self.client, self.process, followed).await? {
+        if let Some(generation) = map_catalog::offer(self.config, self.client, self.process, followed).await? {
             self.offered_to.store(generation.0, Ordering::Relaxed);
         }
         Ok(())

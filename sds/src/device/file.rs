@@ -28,10 +28,10 @@ use rustix::{
 
 use super::{
     AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, Outcome,
-    direct::DirectIo,
-    disk::{ClaimedDisk, is_block_device},
-    ground,
-    lane::{IoThreadPool, Job},
+    direct_io::DirectIo,
+    raw_disk::{ClaimedDisk, is_block_device},
+    thin_detection,
+    thread_pool::{IoThreadPool, Job},
     total_len,
     uring::UringDevice,
 };
@@ -215,7 +215,7 @@ impl Files {
             // Do not lock `data`: an `io_uring` read keeps it open after a kill, which would lock out the next process.
             lock(&durable_data)?;
         }
-        if !is_block && let Err(error) = ground::unshare_blocks(&data) {
+        if !is_block && let Err(error) = thin_detection::unshare_blocks(&data) {
             let path = config.path.display();
             tracing::warn!(%path, %error, "cannot unshare reflinked blocks; overwrites may run out of space");
         }
@@ -395,7 +395,7 @@ fn create_files(
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
         made.push(path.to_owned());
         lock(&file)?;
-        ground::set_nocow(&file);
+        thin_detection::set_nocow(&file);
         io::Result::Ok(file)
     };
     let _claim = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;

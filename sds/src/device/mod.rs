@@ -9,20 +9,16 @@
 //! **Architecture Invariant:** this module does not interpret the store's bytes, and does not retry IO that a disk has
 //! failed.
 
-mod aligned;
-#[cfg(test)]
-pub mod conformance;
-mod direct;
-pub mod disk;
-#[cfg(test)]
-mod faulty;
+mod aligned_buffer;
+mod direct_io;
 mod file;
-pub mod ground;
-mod label;
-mod lane;
+mod gpt_label;
+mod latency_metrics;
+pub mod raw_disk;
 #[cfg(test)]
-mod memory;
-mod timed;
+pub mod testing;
+pub mod thin_detection;
+mod thread_pool;
 mod uring;
 
 use std::{
@@ -32,17 +28,17 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 
-pub use self::{
-    aligned::AlignedBuffer,
-    disk::DiskLayout,
-    file::{FileConfig, FileDevice},
-    label::Label,
-    timed::{LatencyMeter, TimedDevice},
-};
 #[cfg(test)]
+pub use self::testing::{
+    faulty_device::{Fault, FaultEffect, FaultyDevice},
+    memory_device::{DurabilityBug, MemoryDevice, SECTORS, UnsyncedPage},
+};
 pub use self::{
-    faulty::{Fault, FaultEffect, FaultyDevice},
-    memory::{DurabilityBug, MemoryDevice, SECTORS, UnsyncedPage},
+    aligned_buffer::AlignedBuffer,
+    file::{FileConfig, FileDevice},
+    gpt_label::Label,
+    latency_metrics::{LatencyMeter, TimedDevice},
+    raw_disk::DiskLayout,
 };
 
 /// Durable writes start and end on multiples of this: the unit of direct IO and of untorn writes.

@@ -9,8 +9,10 @@ use pflex_proto::ids::{
 };
 use pflex_proto::tree::Tree;
 
-pub use super::layering::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees};
-pub use super::rooms::ReservationId;
+pub use super::{
+    capacity::block_reservations::ReservationId,
+    snapshot_layers::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
+};
 
 /// Nanoseconds of this device's CLOCK_BOOTTIME. Never compared with another machine's.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use pflex_common::{size::format_size, wal::WalError};
+use pflex_common::{display::size::format_size, wal::WalError};
 use pflex_proto::{
     codec::CodecError,
     ids::{ChunkId, ClusterId, DeviceId, DeviceUuid, PgId, SdsId, Version},
@@ -93,7 +93,7 @@ pub enum OpenError {
     #[error("not formatted because {risk}, or set `allow_thin = true` in its `[[device]]` entry")]
     Thin {
         /// Why the space is not guaranteed.
-        risk: crate::device::ground::SpaceRisk,
+        risk: crate::device::thin_detection::SpaceRisk,
     },
     /// Written by a later release.
     #[error("the device has format {found}, but this release supports up to {known}; upgrade pflex on this server")]

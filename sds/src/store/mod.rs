@@ -21,35 +21,25 @@
 //! `open`, `recovered`, `apply`, `pipeline`, `checkpoint`, `marks`, `read`, `sort`; then, for snapshot layers,
 //! `layers`, `packed`, `layered`, `through`, `compact`, `place`, `trees`.
 
-mod apply;
-mod blocks;
-mod checkpoint;
-mod chunk;
-mod compact;
-mod config;
+mod block_bitmap;
+mod chunk_state;
 mod error;
-mod layered;
+mod format_and_open;
+mod journal;
 mod layers;
-mod marks;
 mod meta;
-mod note;
-mod open;
-mod packed;
-mod pg;
-mod pipeline;
-mod place;
+mod mutations;
+mod pg_split;
+mod pg_state;
 mod read;
-mod record;
-mod recovered;
-mod ring;
-mod sort;
-mod space;
+mod space_allocator;
 mod superblock;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
-mod through;
-mod trees;
 mod types;
+mod write_pipeline;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -65,23 +55,24 @@ use tokio::sync::mpsc;
 #[cfg(test)]
 pub use self::meta::MemoryMeta;
 use self::{
-    chunk::Chunk,
+    chunk_state::Chunk,
+    journal::ring_buffer::{Position, Ring},
     meta::Table as MetaTable,
-    pg::Pg,
-    pipeline::{Event, Pipeline},
-    ring::{Position, Ring},
-    sort::PoolSplits,
-    space::UnitAllocator,
+    pg_split::PoolSplits,
+    pg_state::Pg,
+    space_allocator::UnitAllocator,
+    write_pipeline::{Event, Pipeline},
 };
 pub use self::{
-    config::PersistedConfig,
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
-    layered::LayerSums,
-    meta::{Batch, Committed, LocalDb, MetaStore, Rows, Table},
-    open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
-    place::{ChunkStack, VolumeAccumulator},
+    format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
+    layers::{
+        usage_and_diff::{ChunkStack, VolumeAccumulator},
+        write_and_merge::LayerSums,
+    },
+    meta::{Batch, Committed, LocalDb, MetaStore, Rows, Table, pg_configs::PersistedConfig},
+    pg_split::{PoolPgCount, parent_pg},
     read::Read,
-    sort::{PoolPgCount, parent_pg},
     superblock::{Geometry, Superblock},
     types::*,
 };
@@ -139,7 +130,7 @@ pub struct Store {
     pgs: BTreeMap<PgId, Pg>,
     splits: PoolSplits,
     space: UnitAllocator,
-    packed: packed::SlotAllocator,
+    packed: layers::slot_allocator::SlotAllocator,
     /// Number of layers above 0, summed over all chunk stacks.
     layers: usize,
     /// Number of blocks that compaction is reading in order to relocate them.
@@ -149,8 +140,8 @@ pub struct Store {
     /// PGs whose latest watermark is only in memory.
     dirty_watermarks: BTreeSet<PgId>,
     pipeline: Pipeline,
-    checkpoint: checkpoint::Checkpoint,
-    progress: note::ProgressCounters,
+    checkpoint: journal::checkpoint::Checkpoint,
+    progress: journal::rollback_detection::ProgressCounters,
     readers: read::ReadPins,
     events: mpsc::UnboundedReceiver<Event>,
     /// Cloned into IO completion callbacks. The channel is unbounded, but each operation in flight sends one event and

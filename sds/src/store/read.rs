@@ -22,12 +22,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Store,
-    blocks::{BlockSet, zeros},
-    chunk::{BlockSource, assemble},
+    block_bitmap::{BlockSet, zeros},
+    chunk_state::{BlockSource, assemble},
     error::{Poison, ReadError},
-    pipeline::Event,
-    record::UnitId,
+    journal::record::UnitId,
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
+    write_pipeline::Event,
 };
 use crate::device::{DeviceError, Done, Op, SMALL_READ_BYTES};
 

@@ -6,7 +6,7 @@ use pflex_proto::{
     ids::{ChunkId, LayerId, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId},
 };
 
-use super::blocks::zero_crc;
+use super::block_bitmap::zero_crc;
 
 /// Identifies a change by its position in this store's submission order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -21,66 +21,33 @@
 //! that span several layers take short locks, as do the status fields of [`DeviceCounters`] once per tick. The loop
 //! itself awaits the disk only to split PGs and to stop.
 
-mod accounts;
-mod census;
-mod changes;
-mod clients;
-mod command;
-mod connection;
-mod connections;
-mod convert;
-mod coordination;
-mod cuts;
-mod deaths;
-mod departed;
-mod effects;
-mod env;
-mod gate;
-mod gathering;
-mod handle;
-mod handshake;
-mod heads;
-mod known_trees;
-mod layers;
-mod links;
-mod memory;
-mod merging;
-mod moves;
-mod orphans;
-#[cfg(test)]
-mod pair;
-mod pending;
-mod pg_table;
-mod placement;
-mod polling;
-mod publish;
-mod rates;
-mod reads;
-mod renewal;
-mod requests;
-mod resync;
-mod scrub;
-#[cfg(test)]
-mod sim;
-mod slot;
-mod sorting;
-mod spans;
-mod sweep;
+mod commands_and_reports;
+mod device_handle;
+mod event_loop;
+mod gc;
+mod io;
+mod network;
+mod peers;
+mod pg;
+mod pg_split;
+mod recovery;
+mod resync_throttle;
+mod scrub_scheduler;
+mod shared_env;
+mod snapshot;
+mod spawn_thread;
+mod stats;
 #[cfg(test)]
 pub(crate) mod testing;
-mod thread;
-mod wire;
-#[expect(clippy::module_inception, reason = "the worker of this folder, as the house style has it")]
-mod worker;
-mod zeros;
+mod volume_move;
 
-pub(crate) use command::{Accepted, Command, Report};
-pub(crate) use departed::GRACE as STALE_REPLICA_GRACE;
-pub(crate) use handle::{DeviceCounters, DeviceHandle};
-pub(crate) use scrub::ScrubOrder;
-pub(crate) use thread::{WorkerConfig, spawn};
+pub(crate) use commands_and_reports::{Accepted, Command, Report};
+pub(crate) use device_handle::{DeviceCounters, DeviceHandle};
+pub(crate) use gc::stale_replicas::GRACE as STALE_REPLICA_GRACE;
+pub(crate) use scrub_scheduler::ScrubOrder;
+pub(crate) use spawn_thread::{WorkerConfig, spawn};
 
-/// Returns whether the bytes decode as a replication message. For `fuzz/`.
+/// Returns whether the bytes decode as a replication message. For `crates/fuzz/`.
 pub fn decodes_replication(body: &[u8], payload: bytes::Bytes) -> bool {
-    wire::decode(body, payload, &mut wire::LastTrees::default()).is_ok()
+    peers::wire::decode(body, payload, &mut peers::wire::LastTrees::default()).is_ok()
 }

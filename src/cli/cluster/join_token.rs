@@ -4,7 +4,7 @@ use std::{fmt, path::Path, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::{
-    join_token::JoinToken,
+    auth::join_token::JoinToken,
     pb::{
         ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest, JoinRequest, JoinTokenRow,
         ListJoinTokensRequest, TopologyRequest, discovery_client::DiscoveryClient, joining_client::JoiningClient,
@@ -13,11 +13,11 @@ use pflex_proto::{
 
 use super::CommandEnv;
 use crate::{
-    cli::{complete::NameKind, view::ViewArgs},
-    client::{Freshness, Session, ask, change},
+    cli::{help::name_completion::NameKind, shared::watch_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
     output::{Document, Record, Value},
     units::{format_duration, parse_duration},
 };

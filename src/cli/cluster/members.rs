@@ -13,9 +13,9 @@ use pflex_proto::pb::{
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
-    client::{Freshness, Session, ask},
     confirm::{self, ConfirmArgs, confirm_local},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask},
     output::{Document, Record, Value},
     units::format_duration,
 };

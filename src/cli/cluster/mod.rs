@@ -1,23 +1,28 @@
 //! `pflex cluster`: MDM membership, cluster creation, security, backup and restore.
 
-mod authority;
-mod backup;
-mod encryption;
-mod found;
-mod init;
+mod bootstrap;
+mod init_store;
 mod join_token;
-mod mdm_file;
+mod mdm_config;
 mod members;
 mod readdress;
-mod restore;
-mod restore_from_servers;
+mod recovery;
 mod secure;
-mod upgrade;
+mod tls;
+mod upgrade_check;
 
 use std::{path::PathBuf, time::Duration};
 
+use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_flags::ViewArgs};
+use crate::{
+    confirm::ConfirmArgs,
+    error::Failure,
+    mdm_address_cache as members_file,
+    mdm_client::{Freshness, Session, ask, change},
+    output::{self, Document, Format, Record, Value},
+};
+use bootstrap::NewCluster;
 use clap::Subcommand;
-use found::NewCluster;
 use members::{Addresses, MembershipChange};
 use pflex_proto::{
     ids::ClusterId,
@@ -27,15 +32,6 @@ use pflex_proto::{
     },
 };
 use readdress::MemberAddressArg;
-
-use super::{CommandEnv, Target, complete::NameKind, view::ViewArgs};
-use crate::{
-    client::{Freshness, Session, ask, change},
-    confirm::ConfirmArgs,
-    error::Failure,
-    members as members_file,
-    output::{self, Document, Format, Record, Value},
-};
 
 /// Default timeout for operations that transfer the whole MDM state or wait for every process.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -79,7 +75,7 @@ pub(super) enum Verb {
     #[command(arg_required_else_help = true, after_help = "Example:\n  pflex cluster authority list")]
     Authority {
         #[command(subcommand)]
-        verb: authority::Verb,
+        verb: tls::ca::Verb,
     },
     /// Issue a certificate from the cluster's CA to an existing process. Run it on that process's host.
     #[command(
@@ -107,7 +103,7 @@ pub(super) enum Verb {
     #[command(after_help = "Shows the versions in use, and checks stored formats, the quorum, the servers and the\n\
                       placement groups. The exit status is 0 if one host can be restarted now, and 4 if not.\n\n\
                       Examples:\n  pflex cluster upgrade-check --wait\n  pflex cluster upgrade-check --to 0.1.0")]
-    UpgradeCheck(upgrade::Args),
+    UpgradeCheck(upgrade_check::Args),
     /// Transfer Raft leadership to another MDM.
     #[command(after_help = "Example:\n  pflex cluster transfer-leader 2")]
     TransferLeader {
@@ -175,7 +171,7 @@ pub(super) enum Verb {
         #[arg(required_unless_present = "from_servers")]
         file: Option<PathBuf>,
         #[command(flatten)]
-        servers: restore_from_servers::FromServers,
+        servers: recovery::restore_from_servers::FromServers,
         /// The configuration file of the MDM to restore; its `data_dir` must not contain a store.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
@@ -270,16 +266,16 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Init { config, new } => {
             return match (config, new.create(env).await) {
                 (_, Some(begun)) => begun,
-                (Some(config), None) => init::init(env, &config).await,
+                (Some(config), None) => init_store::init(env, &config).await,
                 (None, None) => unreachable!("clap requires --config or --address"),
             };
         }
         Verb::Certify { role, name, dir } => return join_token::certify(role, &name, &dir, env).await,
-        Verb::Authority { verb } => return authority::run(verb, env).await,
+        Verb::Authority { verb } => return tls::ca::run(verb, env).await,
         Verb::JoinToken { verb } => return join_token::run(verb, env).await,
         Verb::Restore { file, servers, config, confirm } => {
             return match file {
-                Some(file) => restore::restore(env, &file, &config, confirm).await,
+                Some(file) => recovery::restore::restore(env, &file, &config, confirm).await,
                 None => servers.run(env, &config, confirm).await,
             };
         }
@@ -332,10 +328,10 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let record = Record::new(reply.last_index).column("last_index", "LAST INDEX", reply.last_index);
             env.print(&Document::One(record.column("bytes", "BYTES", reply.bytes)))
         }
-        Verb::EndRecovery { without, confirm } => restore::end_recovery(env, without, confirm).await,
+        Verb::EndRecovery { without, confirm } => recovery::restore::end_recovery(env, without, confirm).await,
         Verb::Backup { file, stale } => {
             let fresh = if stale { Freshness::Stale } else { Freshness::Linearizable };
-            backup::back_up(env, &file, fresh).await
+            recovery::backup::back_up(env, &file, fresh).await
         }
         Verb::AddNode { id, addresses, dry_run } => {
             members::run(env, MembershipChange::add(id, &addresses), dry_run).await
@@ -344,7 +340,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::ReplaceNode { old, id, addresses, dry_run } => {
             members::run(env, MembershipChange::replace(old, id, &addresses), dry_run).await
         }
-        Verb::UpgradeCheck(args) => upgrade::run(args, env).await,
+        Verb::UpgradeCheck(args) => upgrade_check::run(args, env).await,
         Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret";

@@ -8,12 +8,12 @@ use pflex_proto::pb::{
     CreateUserRequest, ListUsersRequest, LoginRequest, SetAccessRequest, UserRole, users_client::UsersClient,
 };
 
-use super::{CommandEnv, encryption::TlsMigration, found};
+use super::{CommandEnv, bootstrap, tls::migration::TlsMigration};
 use crate::{
-    client::{Freshness, Session, ask, change},
     confirm,
     error::{Exit, Failure},
     logins::{self, Login},
+    mdm_client::{Freshness, Session, ask, change},
     output::{Document, Record},
 };
 
@@ -94,7 +94,7 @@ async fn has_no_users(session: &Session) -> Result<bool, Failure> {
 
 /// Creates the first administrator, prints its password once, and logs in as it.
 async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), Failure> {
-    let (name, password) = (FIRST_USER.to_owned(), found::generate_password());
+    let (name, password) = (FIRST_USER.to_owned(), bootstrap::generate_password());
     let create = CreateUserRequest {
         request: None,
         name: name.clone(),

@@ -6,8 +6,8 @@ use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume, snapshots_
 
 use super::{CommandEnv, FRESH, NameKind, find, print, with_barrier_timeout};
 use crate::{
-    client::{Session, change},
     error::{Exit, Failure},
+    mdm_client::{Session, change},
     units::parse_duration,
 };
 

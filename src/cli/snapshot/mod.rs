@@ -3,6 +3,7 @@
 //! A snapshot is a volume named `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
 
 mod create;
+pub(super) mod schedule;
 mod undelete;
 
 use std::time::Duration;
@@ -15,16 +16,18 @@ use pflex_proto::pb::{
 
 use super::{
     CommandEnv, Target,
-    complete::NameKind,
-    names::{Names, expect_one, list_named},
-    transfer::diff,
-    view::ViewArgs,
-    volume::space,
+    help::name_completion::NameKind,
+    shared::{
+        name_lookup::{Names, expect_one, list_named},
+        watch_flags::ViewArgs,
+    },
+    transfer::snapshot_diff,
+    volume::space_usage,
 };
 use crate::{
-    client::{Freshness, Session, ask, change},
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
     output::{Document, Record, Value},
     units::parse_duration,
 };
@@ -87,7 +90,7 @@ pub(super) enum Verb {
     Restore(RestoreArgs),
     /// List the extents in which two snapshots differ.
     #[command(after_help = "Example:\n  pflex snapshot diff db@monday db@tuesday")]
-    Diff(diff::Args),
+    Diff(snapshot_diff::Args),
     /// Protect a snapshot from deletion for a period, which cannot be shortened afterwards.
     #[command(after_help = "Example:\n  pflex snapshot protect db@monday --for 30d")]
     Protect {
@@ -132,7 +135,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let SnapshotsReply { snapshots, levels, .. } =
                     fetch_all_pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
                 let with_details = |(record, snapshot): (Record, &Volume)| {
-                    space::with_allocation(record, snapshot).wide(
+                    space_usage::with_allocation(record, snapshot).wide(
                         "level",
                         "LEVEL",
                         levels.get(&snapshot.id).map(|level| level + 1),
@@ -147,13 +150,13 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let snapshot = find(&session, view.freshness(), &snapshot).await?;
                 let record = record(&snapshot, &Names::sdcs(&session, view.freshness()).await?);
-                Ok(Document::One(space::with_usage(record, &session, view.freshness(), &snapshot).await?))
+                Ok(Document::One(space_usage::with_usage(record, &session, view.freshness(), &snapshot).await?))
             })
             .await
         }
         Verb::Delete { snapshots, group, confirm } => delete(&session, snapshots, group, confirm).await,
         Verb::Restore(args) => restore(args, env, &session).await,
-        Verb::Diff(args) => diff::run(args, env, &session).await,
+        Verb::Diff(args) => snapshot_diff::run(args, env, &session).await,
         Verb::Protect { snapshot, time } => {
             let what = format!("protect snapshot {snapshot}");
             let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };

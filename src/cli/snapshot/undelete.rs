@@ -4,9 +4,9 @@ use pflex_proto::pb::{UndeleteVolumeRequest, Volume, admin_client::AdminClient, 
 
 use super::{CommandEnv, FRESH, list_named, print_restored, volume_of};
 use crate::{
-    client::{Session, ask, change},
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
+    mdm_client::{Session, ask, change},
 };
 
 pub(super) async fn is_volume_deleted(session: &Session, snapshot: &Volume) -> Result<bool, Failure> {

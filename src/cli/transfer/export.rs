@@ -11,16 +11,16 @@ use tokio::io::{AsyncWrite, BufWriter};
 
 use super::{
     Progress,
-    access::{Client, ClientArgs},
+    export_format::{self, Header, MAX_RECORD, Origin, Writer},
     find_base_snapshot,
     nbd::{BATCH, Disk},
     read_only_snapshot,
-    stream::{self, Header, MAX_RECORD, Origin, Writer},
+    sdc_connection::{Client, ClientArgs},
 };
 use crate::{
-    cli::complete::NameKind,
-    client::Session,
+    cli::help::name_completion::NameKind,
     error::{Exit, Failure},
+    mdm_client::Session,
     units::format_size,
 };
 
@@ -104,7 +104,7 @@ async fn copy(
             disk.extents(&mut offset).await.map_err(unread)?.into_iter().flat_map(split_extent).collect();
         for batch in pieces.chunks(BATCH) {
             let data = disk.read(batch).await.map_err(unread)?;
-            let records = batch.iter().zip(&data).flat_map(|(piece, data)| stream::records(piece.start, data));
+            let records = batch.iter().zip(&data).flat_map(|(piece, data)| export_format::records(piece.start, data));
             for record in records.filter(|record| record.data.is_some() || header.since.is_some()) {
                 writer.record(&record).await.map_err(unwritten)?;
                 bytes += record.data.map_or(0, |data| data.len() as u64);

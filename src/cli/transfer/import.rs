@@ -11,27 +11,27 @@ use std::{
 
 use pflex_common::registration::is_legal_name;
 use pflex_proto::{
+    id_reference::by_id,
     pb::{
         self, Access, EntityKind, Volume, admin_client::AdminClient, properties_client::PropertiesClient,
         relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
     },
-    reference::by_id,
     tree::TreeError,
 };
 
 use super::{
     FRESH, Progress,
-    access::{Client, ClientArgs},
-    chain::{self, ExportFile},
     export::origin,
+    export_format::{Header, Origin},
+    import_chain::{self, ExportFile},
     nbd::{BATCH, Disk},
-    stream::{Header, Origin},
-    unfinished::{self, PREFIX, TARGET_LABEL},
+    sdc_connection::{Client, ClientArgs},
+    unfinished_imports::{self, PREFIX, TARGET_LABEL},
 };
 use crate::{
-    cli::{complete::NameKind, snapshot, volume::new_key},
-    client::{Session, ask, change},
+    cli::{help::name_completion::NameKind, snapshot, volume::new_key},
     error::{Exit, Failure},
+    mdm_client::{Session, ask, change},
 };
 
 /// The snapshot label that holds the [`Origin::id`] of the imported stream.
@@ -59,14 +59,14 @@ pub(in crate::cli) struct Args {
 
 pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume, Failure> {
     let Args { name, files, pool, key_file, client } = args;
-    let chain = chain::read(files, &name).await?;
+    let chain = import_chain::read(files, &name).await?;
     let client = Client::choose(session, client).await?;
-    unfinished::remove_abandoned(session, &name).await?;
+    unfinished_imports::remove_abandoned(session, &name).await?;
     let volume = create(session, &chain[0].header, pool, key_file.as_deref()).await?;
     let mut is_complete = false;
     let import = async {
         label(session, &volume, TARGET_LABEL, &name).await?;
-        unfinished::yield_to_earlier(session, &name, &volume).await?;
+        unfinished_imports::yield_to_earlier(session, &name, &volume).await?;
         write_chain(session, &client, volume.clone(), chain).await?;
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
@@ -82,12 +82,12 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         Ok(imported) => {
             eprintln!("imported {name}");
             // The reply to the rename still has the temporary mapping.
-            Ok(unfinished::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
+            Ok(unfinished_imports::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
         }
         Err(failure) if is_complete => {
             Err(failure.add_remedy(Some(format!("the data is in volume {} ({})", by_id(volume.id), volume.name))))
         }
-        Err(failure) => Err(failure.add_remedy(Some(match unfinished::discard(session, volume.id).await {
+        Err(failure) => Err(failure.add_remedy(Some(match unfinished_imports::discard(session, volume.id).await {
             Ok(()) => "nothing was imported".to_owned(),
             Err(_) => format!("volume {} is left over until the next import of {name}", volume.name),
         }))),

@@ -3,16 +3,16 @@
 //! The CLI has no data path of its own. It maps the volume temporarily to a storage client and uses that client's NBD
 //! server, so tokens, limits and encryption apply as for any application.
 
-mod access;
-mod chain;
-pub(super) mod diff;
 pub(super) mod export;
+mod export_format;
 pub(super) mod import;
-mod mapping;
+mod import_chain;
 pub(crate) mod nbd;
+mod sdc_connection;
 mod signals;
-mod stream;
-mod unfinished;
+pub(super) mod snapshot_diff;
+mod temporary_mapping;
+mod unfinished_imports;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -23,8 +23,8 @@ use pflex_proto::pb::Volume;
 
 use super::snapshot;
 use crate::{
-    client::{Freshness, Session},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session},
 };
 
 const FRESH: Freshness = Freshness::Linearizable;

@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
-use super::stream::Record;
+use super::export_format::Record;
 
 /// Maximum number of requests in flight.
 pub(super) const BATCH: usize = 32;

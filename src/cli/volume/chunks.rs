@@ -12,12 +12,14 @@ use pflex_proto::{
 use super::{CommandEnv, find};
 use crate::{
     cli::{
-        complete::NameKind,
-        names::{Names, list_all},
-        view::ViewArgs,
+        help::name_completion::NameKind,
+        shared::{
+            name_lookup::{Names, list_all},
+            watch_flags::ViewArgs,
+        },
     },
-    client::{Freshness, Session, ask},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask},
     output::{Document, Record, Value},
 };
 

@@ -1,14 +1,14 @@
 //! `pflex volume`: manages volumes and their mappings to clients.
 
-mod access;
+mod access_limit;
 mod chunks;
-mod promise;
-mod record;
-mod relocate;
+mod map_wait;
+mod output_record;
 mod rotate_key;
-mod serve;
-pub(super) mod space;
+pub(super) mod space_usage;
 mod unmap;
+mod volume_move;
+mod warnings;
 
 use std::{
     path::{Path, PathBuf},
@@ -28,21 +28,23 @@ use pflex_proto::pb::{
 
 use super::{
     CommandEnv, Target,
-    complete::NameKind,
-    names::{expect_one, list_all, list_named},
+    help::name_completion::NameKind,
+    shared::{
+        name_lookup::{expect_one, list_all, list_named},
+        watch_flags::ViewArgs,
+    },
     snapshot,
     transfer::{export, import},
-    view::ViewArgs,
 };
 use crate::{
-    client::{Freshness, Session, ask, change},
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
     output::Document,
     units::{format_size, parse_new_size, parse_rate, parse_volume_size},
 };
-use record::Lookup;
-pub(crate) use record::warn_without_data;
+use output_record::Lookup;
+pub(crate) use output_record::warn_without_data;
 pub(super) use unmap::wait_for_revocation;
 
 #[derive(clap::Args, Debug)]
@@ -141,10 +143,10 @@ pub(super) enum Verb {
     },
     /// Move a volume and its snapshots to another pool, online.
     #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
-    Move(relocate::MoveArgs),
+    Move(volume_move::MoveArgs),
     /// Give a clone its own copy of the data that it shares with other volumes, online.
     #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
-    Flatten(relocate::FlattenArgs),
+    Flatten(volume_move::FlattenArgs),
     /// Map a volume to a client, which serves it as an NBD export of the same name. Mapping it again changes only the
     /// given options.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
@@ -254,7 +256,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = change!(session, &what, AdminClient.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
-            promise::warn_if_overcommitted(&session, &volume).await;
+            warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
         Verb::Clone { source, name } => {
@@ -262,11 +264,11 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
             let request = CloneVolumeRequest { request: None, source, name };
             let volume = change!(session, &what, SnapshotsClient.clone_volume(request))?;
-            promise::warn_if_overcommitted(&session, &volume).await;
+            warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
-        Verb::Move(args) => relocate::move_volume(env, &session, args).await,
-        Verb::Flatten(args) => relocate::flatten(env, &session, args).await,
+        Verb::Move(args) => volume_move::move_volume(env, &session, args).await,
+        Verb::Flatten(args) => volume_move::flatten(env, &session, args).await,
         Verb::List { view } => {
             view.show(env, async || {
                 let fresh = view.freshness();
@@ -275,7 +277,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
-                let records = reply.volumes.iter().map(|volume| space::with_allocation(names.record(volume), volume));
+                let records =
+                    reply.volumes.iter().map(|volume| space_usage::with_allocation(names.record(volume), volume));
                 Ok(Document::List("volumes", records.collect()))
             })
             .await
@@ -285,7 +288,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
-                Ok(Document::One(space::with_usage(record, &session, fresh, &volume).await?))
+                Ok(Document::One(space_usage::with_usage(record, &session, fresh, &volume).await?))
             })
             .await
         }
@@ -309,16 +312,16 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 exclusive,
                 ..Default::default()
             };
-            let reply = access::map(&session, &what, request, access).await?;
+            let reply = access_limit::map(&session, &what, request, access).await?;
             unmap::wait_for_revocation(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
             let volume = reply.volume.unwrap_or_default();
             if wait {
-                serve::wait(&session, &what, &volume, &sdc).await?;
+                map_wait::wait(&session, &what, &volume, &sdc).await?;
             }
-            promise::warn_shared(&volume);
+            warnings::warn_shared(&volume);
             print(env, &session, &volume).await
         }
-        Verb::AccessLimit { volume, limit } => access::limit(env, &session, volume, limit).await,
+        Verb::AccessLimit { volume, limit } => access_limit::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
             let what = format!("limit volume {volume} at {sdc}");
             let request =
@@ -382,7 +385,7 @@ async fn resize(
     };
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
-        promise::warn_if_overcommitted(session, &volume).await;
+        warnings::warn_if_overcommitted(session, &volume).await;
     }
     print(env, session, &volume).await
 }

@@ -18,9 +18,9 @@ use pflex_proto::pb::{
 
 use super::{CommandEnv, NameKind, find, key_failure};
 use crate::{
-    cli::names::list_all,
-    client::{Freshness, Session, ask, change},
+    cli::shared::name_lookup::list_all,
     error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
     output::{Document, Record},
 };
 

@@ -9,15 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::guards;
+use pflex_common::safety_warnings;
 use pflex_proto::pb::{MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
 
 use super::{CommandEnv, print};
 use crate::{
-    cli::sdc_stats::connections,
-    client::{Session, change},
+    cli::topology::sdc_stats::connections,
     confirm::ask_yes_no,
     error::{Exit, Failure},
+    mdm_client::{Session, change},
     units::format_duration,
 };
 
@@ -46,7 +46,7 @@ pub(super) async fn run(
 /// compatibility, a script only gets a warning.
 async fn confirm_if_open(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
     let connections = connections(session, volume, sdc).await.unwrap_or(0);
-    let Some(what) = guards::open_connections(volume, sdc, connections) else { return Ok(true) };
+    let Some(what) = safety_warnings::open_connections(volume, sdc, connections) else { return Ok(true) };
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         return ask_yes_no(&format!("{what}. Unmap it?"));
     }

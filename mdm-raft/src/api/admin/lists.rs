@@ -9,7 +9,7 @@ use pflex_proto::{
 use tonic::Status;
 
 use crate::{
-    api::{Api, convert, error, schedules},
+    api::{Api, convert, error, snapshot::schedules},
     liveness::ReportedScrub,
     state::{
         DeviceReports, State,

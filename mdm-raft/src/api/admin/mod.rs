@@ -2,10 +2,10 @@
 //! so a lookup cannot race with another change.
 
 mod capacity;
-mod copies;
 mod lists;
+mod pool_copies;
 mod properties;
-mod revocation;
+mod token_revocation;
 mod volumes;
 
 use pflex_proto::pb::{self, RequestId, admin_server::Admin};

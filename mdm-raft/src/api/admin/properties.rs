@@ -10,8 +10,8 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{Api, error},
     command::{Body, proto},
+    reconciler::snapshot::schedules::run_history::is_reserved,
     state::{State, model::Properties},
-    upkeep::schedules::ledger::is_reserved,
 };
 
 #[tonic::async_trait]

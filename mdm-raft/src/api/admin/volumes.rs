@@ -7,7 +7,7 @@ use pflex_proto::{
 use tonic::Status;
 
 use crate::{
-    api::{Api, error, schedules},
+    api::{Api, error, snapshot::schedules},
     command::{Answer, Body, proto},
 };
 

@@ -10,9 +10,9 @@ use pflex_proto::ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId}
 
 use super::{
     StreamId,
-    brake::{GuardDecision, MassFailure, MassFailureGuard},
-    device::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
-    slow::DiskLatency,
+    device_state::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
+    mass_failure_guard::{GuardDecision, MassFailure, MassFailureGuard},
+    slow_disks::DiskLatency,
 };
 use crate::state::{
     DeviceSpace,

@@ -7,7 +7,7 @@ use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, MdmId};
 
 use super::propose::MAX_PROPOSALS;
-use crate::raft::{fatal::FatalHook, network::links::FaultInjector};
+use crate::raft::{fatal::FatalHook, network::fault_injection::FaultInjector};
 
 const HEARTBEAT_MS: u64 = 100;
 /// openraft waits for a leader lease, as long as the maximum election timeout, before the election timeout starts. So a

@@ -10,14 +10,14 @@ use openraft::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::backing::QuorumState;
+use super::check_quorum::QuorumState;
 use crate::{
     raft::{
-        network::{PeerFactory, returning::RollbackCheck, standing::RemovalNotice},
+        network::{PeerFactory, removal_notice::RemovalNotice, rollback_check::RollbackCheck},
         state_store::{SharedState, StateStore},
         types::TypeConfig,
     },
-    watch::pick,
+    watch_channel::pick,
 };
 
 /// Poll interval during the rollback check.

@@ -6,10 +6,10 @@ use pflex_proto::ids::MdmId;
 use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-use super::backing::QuorumState;
+use super::check_quorum::QuorumState;
 use crate::{
     raft::{fatal::FatalHook, state_store::StateStore, types::TypeConfig},
-    watch::{Watched, pick},
+    watch_channel::{Watched, pick},
 };
 
 type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;

@@ -18,7 +18,7 @@ use pflex_proto::ids::MdmId;
 use super::{Group, LeaderInfo};
 use crate::{
     raft::types::{LogId, MdmNode, TypeConfig},
-    watch::pick,
+    watch_channel::pick,
 };
 
 /// A change commits two entries. Without a quorum the caller should get an error soon.
@@ -170,7 +170,7 @@ impl Group {
     }
 
     /// Completes a voter change that was left in joint consensus, if there is one. The leader also does this
-    /// automatically after a delay (`group/settle.rs`).
+    /// automatically after a delay (`group/joint_consensus.rs`).
     ///
     /// # Errors
     /// See [`MembershipError`].

@@ -3,20 +3,20 @@
 //! Raft runs on its own small tokio runtime, so that API traffic never delays a heartbeat; the handle may be used from
 //! any runtime.
 
-mod backing;
 mod backup;
 mod batcher;
+mod check_quorum;
 mod config;
+mod disk_reserve;
 mod elections;
+mod joint_consensus;
 mod leader;
+mod member_status;
 mod membership;
 mod open;
 mod propose;
 mod read;
-mod settle;
 mod shutdown;
-mod space;
-mod standing;
 
 use std::{
     path::{Path, PathBuf},
@@ -35,31 +35,30 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub use super::{log_time::TooFarAhead, state_store::Committed};
 pub use config::GroupConfig;
 pub use leader::{LeaderInfo, LeaderView, Members};
+pub use member_status::MemberStatus;
 pub use membership::{GroupStatus, MembershipError, Role};
 pub use open::OpenError;
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
 pub use propose::{MAX_PROPOSALS, ProposeError};
 pub use read::ReadError;
-pub use standing::MemberStatus;
 
-pub use super::clock::TooFarAhead;
-pub use super::state_store::Committed;
 use super::{
     error::StoreError,
-    identity::StoreIdentity,
     log_store::{SyncCount, SyncCounter},
-    network::{heard::QuorumContact, returning::RollbackCheck, standing::RemovalNotice},
+    network::{quorum_contact::QuorumContact, removal_notice::RemovalNotice, rollback_check::RollbackCheck},
     restore::{self, InitialPosition},
     snapshot::SnapshotStore,
+    stage_timings::{StageLatencies, StageTimings},
     state_store::{SharedState, StateStore},
-    steps::{StageLatencies, StageTimings},
+    store_identity::StoreIdentity,
     types::{MdmNode, TypeConfig, log_id},
 };
 use crate::{
     state::{RestoredState, State},
-    watch::Watched,
+    watch_channel::Watched,
 };
 
 /// The local member of the Raft group. Clones share it.

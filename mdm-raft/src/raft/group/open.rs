@@ -16,14 +16,19 @@ use pflex_common::net::{ConnectionLimits, incoming_with_limits};
 use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-use super::{Group, GroupConfig, Inner, batcher::Batcher, elections::Elections, leader, settle, shutdown, space};
+use super::{
+    Group, GroupConfig, Inner, batcher::Batcher, disk_reserve, elections::Elections, joint_consensus, leader, shutdown,
+};
 use crate::raft::{
-    DiskSpace, SpaceLevel, durable,
+    DiskSpace, SpaceLevel, durable_fs,
     error::StoreError,
-    identity::{self, Phase, StoreIdentity},
     log_store::LogStore,
-    network::{PeerFactory, PeerService, heard::QuorumContact, returning::RollbackCheck, standing::RemovalNotice},
+    network::{
+        PeerFactory, PeerService, quorum_contact::QuorumContact, removal_notice::RemovalNotice,
+        rollback_check::RollbackCheck,
+    },
     state_store::StateStore,
+    store_identity::{self, Phase, StoreIdentity},
 };
 
 /// One thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
@@ -69,22 +74,22 @@ pub enum OpenError {
 
 pub(super) fn create_store(dir: &Path, identity: StoreIdentity) -> Result<(), StoreError> {
     refuse_existing(dir)?;
-    durable::make_dir(dir).map_err(StoreError::io("create", dir))?;
-    durable::make_private(dir);
+    durable_fs::make_dir(dir).map_err(StoreError::io("create", dir))?;
+    durable_fs::make_private(dir);
     // The store is not used before it is marked `Ready`, so after a crash in between it can be created again.
-    identity::write(dir, identity, Phase::Creating)?;
+    store_identity::write(dir, identity, Phase::Creating)?;
     LogStore::create(dir, identity)?;
     StateStore::create(dir, identity)?;
-    identity::write(dir, identity, Phase::Ready)
+    store_identity::write(dir, identity, Phase::Ready)
 }
 
 /// Fails if `dir` holds a store, which must never be overwritten.
 pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
-    if let Some((_, Phase::Ready)) = identity::read(dir)? {
+    if let Some((_, Phase::Ready)) = store_identity::read(dir)? {
         return Err(StoreError::Exists { dir: dir.into() });
     }
     let without_header =
-        identity::read(dir)?.is_none() && ["raft.db", "CURRENT_STATE"].iter().any(|part| dir.join(part).exists());
+        store_identity::read(dir)?.is_none() && ["raft.db", "CURRENT_STATE"].iter().any(|part| dir.join(part).exists());
     if without_header {
         // This may be the store of a member whose `STORE` file was lost.
         let what = "it holds a store, but the STORE file is missing".to_owned();
@@ -94,9 +99,9 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
 }
 
 pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenError> {
-    let identity = identity::check(dir, config.cluster, config.node)?;
+    let identity = store_identity::check(dir, config.cluster, config.node)?;
     // Earlier builds created world-readable stores.
-    durable::make_private(dir);
+    durable_fs::make_private(dir);
     let runtime = RuntimeGuard(Some(build_runtime().map_err(OpenError::Runtime)?));
 
     let address = config.listen;
@@ -199,8 +204,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         stop: stop.clone(),
         runtime: Mutex::new(runtime.into_runtime()),
     });
-    tasks.spawn(space::keep_reserve(dir.to_path_buf(), stop.clone()));
-    tasks.spawn(settle::run(Arc::downgrade(&group), group.raft.clone(), stop));
+    tasks.spawn(disk_reserve::keep_reserve(dir.to_path_buf(), stop.clone()));
+    tasks.spawn(joint_consensus::run(Arc::downgrade(&group), group.raft.clone(), stop));
     Ok(Group(group))
 }
 

@@ -6,11 +6,11 @@ use openraft::errors::{ClientWriteError, ForwardToLeader};
 
 use pflex_common::{
     clock::wall_ms,
-    size::format_size,
+    display::size::format_size,
     telemetry::trace::{ActiveSpan, Context, Kind},
 };
 
-use super::{Group, LeaderInfo, backing::QuorumState};
+use super::{Group, LeaderInfo, check_quorum::QuorumState};
 use crate::{
     command::{Body, Command, Outcome},
     raft::{

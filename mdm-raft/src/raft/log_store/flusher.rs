@@ -18,7 +18,7 @@ use std::{
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use crate::raft::{error::StoreError, fatal::FatalHook, steps::StageTimings, types::TypeConfig};
+use crate::raft::{error::StoreError, fatal::FatalHook, stage_timings::StageTimings, types::TypeConfig};
 
 /// Makes everything written to the write-ahead log so far durable.
 pub trait WalSync: Send {

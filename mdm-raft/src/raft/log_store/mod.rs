@@ -13,14 +13,14 @@
 //! - the entries from `purged + 1` to the last have no gap, checked at open and at every read;
 //! - after a failed sync nothing is written or acknowledged.
 
+mod entry_cache;
 mod flusher;
-mod mark;
 mod open;
 mod readdress;
 mod reader;
-mod recent;
 mod reclaim;
 mod storage;
+mod sync_mark;
 
 use std::{
     path::{Path, PathBuf},
@@ -30,16 +30,15 @@ use std::{
 use pflex_common::wal::SyncMark;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, MultiThreaded};
 
-use flusher::Flusher;
-pub use flusher::{SyncCount, SyncCounter, WalSync};
-
 use super::{
     error::StoreError,
     fatal::FatalHook,
-    identity::StoreIdentity,
-    steps::StageTimings,
+    stage_timings::StageTimings,
+    store_identity::StoreIdentity,
     types::{LogId, Vote},
 };
+use flusher::Flusher;
+pub use flusher::{SyncCount, SyncCounter, WalSync};
 
 type Database = DBWithThreadMode<MultiThreaded>;
 
@@ -68,7 +67,7 @@ struct Cached {
     committed: Option<LogId>,
     /// `committed` is newer than the value in the database.
     committed_is_unwritten: bool,
-    recent: recent::EntryCache,
+    recent: entry_cache::EntryCache,
 }
 
 impl LogStore {
@@ -118,7 +117,7 @@ impl LogStore {
         open::check_header(&db, &path, dir, identity)?;
         let cached = open::read_all(&db, &path)?;
         let mark = SyncMark::open(&path, db.latest_sequence_number())?;
-        let sync = wrap(Box::new(mark::RocksSync { db: db.clone(), mark }));
+        let sync = wrap(Box::new(sync_mark::RocksSync { db: db.clone(), mark }));
         let flusher = Flusher::start(sync, fatal.clone())?;
         Ok(Self(Arc::new(Inner {
             reclaimer: reclaim::Reclaimer::default(),
@@ -133,12 +132,12 @@ impl LogStore {
     /// Disables the cache of recent entries, so that all reads go to the database.
     #[cfg(test)]
     pub(super) fn without_cache(self) -> Self {
-        self.0.cached().recent = recent::EntryCache::with_capacity(0);
+        self.0.cached().recent = entry_cache::EntryCache::with_capacity(0);
         self
     }
 
     /// Returns the recorder of this log's per-entry timings.
-    pub(in crate::raft) fn timings(&self) -> StageTimings {
+    pub(super) fn timings(&self) -> StageTimings {
         self.0.flusher.timings().clone()
     }
 

@@ -13,9 +13,9 @@ use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
         codec::{self, RecordError},
-        durable,
+        durable_fs,
         error::StoreError,
-        identity::{FORMAT, StoreIdentity},
+        store_identity::{FORMAT, StoreIdentity},
         types::{LogId, Vote},
     },
 };
@@ -84,8 +84,8 @@ fn columns() -> [ColumnFamilyDescriptor; 2] {
 }
 
 pub(super) fn create(path: &Path, identity: StoreIdentity) -> Result<(), StoreError> {
-    durable::remove_dir(path).map_err(StoreError::io("clear", path))?;
-    durable::make_dir(path).map_err(StoreError::io("create", path))?;
+    durable_fs::remove_dir(path).map_err(StoreError::io("clear", path))?;
+    durable_fs::make_dir(path).map_err(StoreError::io("create", path))?;
     let db = database(path, true)?;
     SyncMark::create(path)?;
     let header = pb::StoreHeader {

@@ -23,16 +23,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
-    APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, links::FaultInjector,
-    standing::RemovalNotice, stream,
+    APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, append_stream,
+    fault_injection::FaultInjector, removal_notice::RemovalNotice,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
     raft::{
         codec,
-        identity::StoreIdentity,
         snapshot::SnapshotHandle,
-        steps::StageTimings,
+        stage_timings::StageTimings,
+        store_identity::StoreIdentity,
         types::{MdmNode, TypeConfig, Vote},
     },
 };
@@ -249,7 +249,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let deadline = self.append_deadline(&option);
-        Box::pin(stream::append(self, input, deadline))
+        Box::pin(append_stream::append(self, input, deadline))
     }
 
     /// Sends a heartbeat. Entries are sent by `stream_append`.
@@ -258,7 +258,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let request = stream::request(Some(self.ends.clone()), &rpc);
+        let request = append_stream::request(Some(self.ends.clone()), &rpc);
         let deadline = self.append_deadline(&option);
         let call = |mut client: Client| async move { client.append(request).await };
         let reply = self.call(RPCTypes::AppendEntries, deadline, call).await?;

@@ -5,23 +5,23 @@
 //! deadline. Replication is one long-lived stream with a deadline for each response (`append_stream`). Heartbeats,
 //! replication and snapshots use separate connections, so that a large message never delays a small one.
 
+mod append_stream;
 mod client;
-pub(in crate::raft) mod heard;
-pub mod links;
-pub(in crate::raft) mod returning;
+pub mod fault_injection;
+pub(in crate::raft) mod quorum_contact;
+pub(in crate::raft) mod removal_notice;
+pub(in crate::raft) mod rollback_check;
 mod server;
-pub(in crate::raft) mod standing;
-mod stream;
 
 use std::time::Duration;
 
-pub(in crate::raft) use client::PeerFactory;
-pub(in crate::raft) use server::PeerService;
+pub(super) use client::PeerFactory;
+pub(super) use server::PeerService;
 
 /// Maximum entry bytes in one append. A larger entry is sent alone.
-pub(in crate::raft) const APPEND_PAYLOAD_BYTES: usize = 1 << 20;
+pub(super) const APPEND_PAYLOAD_BYTES: usize = 1 << 20;
 /// The largest command: with its envelope it must pass `MESSAGE_BYTES`.
-pub(in crate::raft) const COMMAND_BYTES: usize = 4 << 20;
+pub(super) const COMMAND_BYTES: usize = 4 << 20;
 /// The largest message either side decodes; tonic's own limit of 4 MiB is too near to the largest command.
 const MESSAGE_BYTES: usize = 8 << 20;
 /// Bytes of a snapshot in one message.

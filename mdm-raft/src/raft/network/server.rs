@@ -22,8 +22,8 @@ use pflex_proto::ids::MdmId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, heard::QuorumContact, links::FaultInjector, returning::RollbackCheck,
-    standing::RemovalNotice,
+    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, quorum_contact::QuorumContact,
+    removal_notice::RemovalNotice, rollback_check::RollbackCheck,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{
@@ -32,12 +32,12 @@ use crate::{
     },
     raft::{
         codec,
-        identity::StoreIdentity,
         snapshot::{Incoming, SnapshotHandle, SnapshotStore},
         state_store::{SharedState, StateStore},
+        store_identity::StoreIdentity,
         types::{TypeConfig, Vote},
     },
-    watch::pick,
+    watch_channel::pick,
 };
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;

@@ -8,7 +8,7 @@ use openraft::RaftSnapshotBuilder;
 use super::{FORMAT, INCOMING_PREFIX, SnapshotHandle, SnapshotStore, size_and_checksum};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{codec, durable, error::StoreError, fatal::FatalHook, state_store, types::TypeConfig},
+    raft::{codec, durable_fs, error::StoreError, fatal::FatalHook, state_store, types::TypeConfig},
 };
 
 type CheckpointFn = Arc<dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync>;
@@ -49,7 +49,7 @@ pub(in crate::raft) fn build(
     copy(&path)?;
     // Read the applied position from the checkpoint itself, because apply has continued meanwhile.
     let mark = state_store::read_checkpoint(&path, store.cluster)?;
-    durable::sync_files(&path).map_err(StoreError::io("sync", &path))?;
+    durable_fs::sync_files(&path).map_err(StoreError::io("sync", &path))?;
     let manifest = pb::SnapshotManifest {
         format: FORMAT,
         cluster: store.cluster.as_bytes().to_vec(),
@@ -68,7 +68,7 @@ pub(in crate::raft) fn build(
 /// Lists the checkpoint's files with sizes and checksums, except the info logs and lock file left by opening it.
 fn list_files(path: &Path) -> Result<Vec<pb::SnapshotFile>, StoreError> {
     let mut files = Vec::new();
-    for name in durable::names(path, "").map_err(StoreError::io("list", path))? {
+    for name in durable_fs::names(path, "").map_err(StoreError::io("list", path))? {
         if name.starts_with("LOG") || name == "LOCK" {
             continue;
         }

@@ -24,12 +24,12 @@ use std::{
 };
 
 pub use build::SnapshotBuilder;
-pub(in crate::raft) use build::build as build_now;
+pub(super) use build::build as build_now;
 use pflex_proto::ids::ClusterId;
-pub(in crate::raft) use receive::Incoming;
+pub(super) use receive::Incoming;
 
 use super::{
-    codec, durable,
+    codec, durable_fs,
     error::StoreError,
     types::{LogId, SnapshotMeta},
 };
@@ -64,16 +64,16 @@ struct Directory {
 impl SnapshotStore {
     pub(super) fn create(dir: &Path) -> Result<(), StoreError> {
         let root = dir.join(DIRECTORY);
-        durable::remove_dir(&root).map_err(StoreError::io("clear", &root))?;
-        durable::make_dir(&root).map_err(StoreError::io("create", root))
+        durable_fs::remove_dir(&root).map_err(StoreError::io("clear", &root))?;
+        durable_fs::make_dir(&root).map_err(StoreError::io("create", root))
     }
 
     /// Finds the newest complete snapshot and deletes all other directories.
     pub(super) fn open(dir: &Path, cluster: ClusterId) -> Result<Self, StoreError> {
         let root = dir.join(DIRECTORY);
-        durable::make_dir(&root).map_err(StoreError::io("create", root.clone()))?;
+        durable_fs::make_dir(&root).map_err(StoreError::io("create", root.clone()))?;
         let mut current: Option<SnapshotHandle> = None;
-        for name in durable::names(&root, "").map_err(StoreError::io("list", root.clone()))? {
+        for name in durable_fs::names(&root, "").map_err(StoreError::io("list", root.clone()))? {
             let path = root.join(&name);
             let found = if name.starts_with(COMPLETE_PREFIX) { SnapshotHandle::open(&path, cluster)? } else { None };
             match found {
@@ -84,7 +84,7 @@ impl SnapshotStore {
                     }
                 }
                 Some(older) => older.mark_for_deletion(),
-                None => durable::remove_dir(&path).map_err(StoreError::io("remove", path))?,
+                None => durable_fs::remove_dir(&path).map_err(StoreError::io("remove", path))?,
             }
         }
         Ok(Self { root, cluster, current: Mutex::new(current) })
@@ -124,7 +124,7 @@ impl SnapshotHandle {
     /// Completes a snapshot by writing the manifest into a directory whose files are already synced.
     fn seal(path: PathBuf, manifest: pb::SnapshotManifest) -> Result<Self, StoreError> {
         let record = codec::seal(MANIFEST.as_bytes(), &manifest);
-        durable::write_file(&path.join(MANIFEST), &record).map_err(StoreError::io("write", path.join(MANIFEST)))?;
+        durable_fs::write_file(&path.join(MANIFEST), &record).map_err(StoreError::io("write", path.join(MANIFEST)))?;
         Self::new(path, manifest, false)
     }
 
@@ -186,7 +186,7 @@ impl SnapshotHandle {
         if !self.0.kept.load(Ordering::Relaxed) {
             let index = self.last_log().map_or(0, |id| id.index);
             let kept = root.join(format!("{COMPLETE_PREFIX}{index:020}-{}", uuid::Uuid::new_v4().simple()));
-            durable::rename_dir(&path, &kept).map_err(StoreError::io("rename", path.clone()))?;
+            durable_fs::rename_dir(&path, &kept).map_err(StoreError::io("rename", path.clone()))?;
             *path = kept;
             self.0.kept.store(true, Ordering::Relaxed);
         }
@@ -209,7 +209,7 @@ impl Drop for Directory {
     fn drop(&mut self) {
         let path = self.path.get_mut().unwrap_or_else(PoisonError::into_inner);
         if !self.kept.load(Ordering::Relaxed)
-            && let Err(error) = durable::remove_dir(path)
+            && let Err(error) = durable_fs::remove_dir(path)
         {
             // The next open removes it.
             tracing::warn!(path = %path.display(), "cannot remove a Raft snapshot: {error}");

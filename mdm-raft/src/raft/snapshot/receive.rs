@@ -10,7 +10,7 @@ use std::{
 use super::{INCOMING_PREFIX, SnapshotHandle, SnapshotStore, check_manifest};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{durable, error::StoreError},
+    raft::{durable_fs, error::StoreError},
 };
 
 /// Why a received snapshot was rejected.
@@ -49,7 +49,7 @@ impl Incoming {
     pub(in crate::raft) fn begin(store: &SnapshotStore, manifest: pb::SnapshotManifest) -> Result<Self, ReceiveError> {
         check_manifest(&manifest, store.cluster).map_err(ReceiveError::Manifest)?;
         let path = store.unique_path(INCOMING_PREFIX);
-        durable::make_dir(&path)?;
+        durable_fs::make_dir(&path)?;
         let mut incoming = Self { path, manifest, file_index: 0, open: None, finished: false };
         incoming.create_empty_files()?;
         Ok(incoming)
@@ -98,7 +98,7 @@ impl Incoming {
         if missing > 0 {
             return Err(ReceiveError::Short(missing));
         }
-        durable::sync_files(&self.path)?;
+        durable_fs::sync_files(&self.path)?;
         let handle = SnapshotHandle::seal(self.path.clone(), std::mem::take(&mut self.manifest))?;
         // From here the handle owns the directory.
         self.finished = true;
@@ -109,7 +109,7 @@ impl Incoming {
 impl Drop for Incoming {
     fn drop(&mut self) {
         if !self.finished
-            && let Err(error) = durable::remove_dir(&self.path)
+            && let Err(error) = durable_fs::remove_dir(&self.path)
         {
             tracing::warn!(path = %self.path.display(), "cannot remove a partial Raft snapshot: {error}");
         }

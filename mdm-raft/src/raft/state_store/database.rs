@@ -18,13 +18,13 @@ use rocksdb::{
     WriteOptions, checkpoint::Checkpoint,
 };
 
-use super::pending::WriteBuffer;
+use super::write_buffer::WriteBuffer;
 use crate::{
     backup::{self, BackupWriter, Head},
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
         codec::{self, RecordError},
-        durable,
+        durable_fs,
         error::StoreError,
         types::{LogId, StoredMembership, log_id},
     },
@@ -62,7 +62,7 @@ pub(in crate::raft) struct StateDatabase {
 
 impl StateDatabase {
     pub(super) fn create(path: &Path, cluster: ClusterId) -> Result<Self, StoreError> {
-        durable::make_dir(path).map_err(StoreError::io("create", path))?;
+        durable_fs::make_dir(path).map_err(StoreError::io("create", path))?;
         let db =
             DB::open_cf_descriptors(&options(true), path, columns()).map_err(StoreError::database("open", path))?;
         let mut batch = WriteBatch::default();
@@ -212,7 +212,7 @@ impl Drop for StateDatabase {
         }
         drop(self.db.take());
         if self.replaced.load(Ordering::Relaxed)
-            && let Err(error) = durable::remove_dir(&self.path)
+            && let Err(error) = durable_fs::remove_dir(&self.path)
         {
             // The next open removes it.
             tracing::warn!(path = %self.path.display(), "cannot remove a replaced state: {error}");
@@ -331,7 +331,7 @@ fn position_from_pb(applied: pb::Applied) -> Result<AppliedPosition, RecordError
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::tests::kit::identity;
+    use crate::raft::tests::harness::identity;
 
     #[test]
     fn buffered_rows_are_written_with_their_position_when_due_checkpointed_or_closed() {

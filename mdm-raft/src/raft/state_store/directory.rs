@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use crate::raft::{durable, error::StoreError};
+use crate::raft::{durable_fs, error::StoreError};
 
 const POINTER: &str = "CURRENT_STATE";
 const PREFIX: &str = "state-";
@@ -24,7 +24,8 @@ pub(super) fn current(dir: &Path) -> Result<String, StoreError> {
 /// Durably makes `name` the live state directory.
 pub(super) fn set_current(dir: &Path, name: &str) -> Result<(), StoreError> {
     let path = dir.join(POINTER);
-    durable::write_file(&path, format!("{name}\n{}", checksum(name)).as_bytes()).map_err(StoreError::io("write", path))
+    durable_fs::write_file(&path, format!("{name}\n{}", checksum(name)).as_bytes())
+        .map_err(StoreError::io("write", path))
 }
 
 /// The name for the directory after `name`.
@@ -35,10 +36,10 @@ pub(super) fn next(name: &str) -> String {
 
 /// Removes all state directories but `live`: those of unfinished snapshot installations and of replaced states.
 pub(super) fn remove_others(dir: &Path, live: &str) -> Result<(), StoreError> {
-    for name in durable::names(dir, PREFIX).map_err(StoreError::io("list", dir))? {
+    for name in durable_fs::names(dir, PREFIX).map_err(StoreError::io("list", dir))? {
         if name != live {
             let path = dir.join(name);
-            durable::remove_dir(&path).map_err(StoreError::io("remove", path))?;
+            durable_fs::remove_dir(&path).map_err(StoreError::io("remove", path))?;
         }
     }
     Ok(())

@@ -12,10 +12,10 @@
 
 mod database;
 mod directory;
-mod machine;
-mod pending;
 mod readdress;
 mod shared;
+mod state_machine;
+mod write_buffer;
 
 use std::{
     path::{Path, PathBuf},
@@ -26,8 +26,8 @@ pub(super) use database::{AppliedPosition, StateDatabase, read_checkpoint};
 pub use shared::{Committed, SharedState};
 
 use super::{
-    error::StoreError, fatal::FatalHook, identity::StoreIdentity, network::links::FaultInjector,
-    snapshot::SnapshotStore, steps::StageTimings,
+    error::StoreError, fatal::FatalHook, network::fault_injection::FaultInjector, snapshot::SnapshotStore,
+    stage_timings::StageTimings, store_identity::StoreIdentity,
 };
 use crate::state::State;
 
@@ -103,7 +103,7 @@ impl StateStore {
 
     /// Makes the store record its apply times in `timings`.
     #[must_use]
-    pub(in crate::raft) fn with_timings(self, timings: StageTimings) -> Self {
+    pub(super) fn with_timings(self, timings: StageTimings) -> Self {
         Self { timings, ..self }
     }
 

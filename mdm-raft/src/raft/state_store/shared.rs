@@ -14,8 +14,8 @@ use tokio::sync::broadcast;
 use super::{AppliedPosition, StateDatabase};
 use crate::{
     raft::{
-        clock::{LogClock, TooFarAhead},
         group::MAX_PROPOSALS,
+        log_time::{LogClock, TooFarAhead},
     },
     state::{MapEvent, State},
 };

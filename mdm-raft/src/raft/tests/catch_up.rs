@@ -9,8 +9,8 @@ use std::{
     time::Instant,
 };
 
-use super::kit::{Cluster, domain, states_differing, until};
-use crate::raft::{FatalHook, GroupConfig, RaftGroup, network::links::INSTALL_STEPS};
+use super::harness::{Cluster, domain, states_differing, until};
+use crate::raft::{FatalHook, GroupConfig, RaftGroup, network::fault_injection::INSTALL_STEPS};
 
 /// Bytes of all files under a directory.
 fn disk_bytes(dir: &Path) -> u64 {
@@ -107,7 +107,7 @@ async fn an_install_interrupted_at_any_step_is_repeated() {
         let failed = Arc::new(Mutex::new(None));
         let member = &mut cluster.0[lagging];
         let mut config =
-            GroupConfig::new(super::kit::CLUSTER, member.identity.node, member.address, &TlsContext::plaintext());
+            GroupConfig::new(super::harness::CLUSTER, member.identity.node, member.address, &TlsContext::plaintext());
         config.snapshot_after = 40;
         config.links = member.links.clone();
         config.links.fail_install_at(step);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::kit::{Cluster, domain, has_domain, states_differing, until};
+use super::harness::{Cluster, domain, has_domain, states_differing, until};
 use crate::raft::{Committed, ProposeError, ReadError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,11 +10,11 @@ use std::{
 };
 
 use openraft::{RaftLogReader as _, Vote, storage::RaftLogStorage as _};
-use pflex_common::wal::damage;
+use pflex_common::testing::power_loss;
 use pflex_proto::ids::MdmId;
 use rand::RngExt as _;
 
-use super::kit::{Cluster, Synced, append, entry, has_domain, identity, no_failure};
+use super::harness::{Cluster, Synced, append, entry, has_domain, identity, no_failure};
 use crate::{
     raft::{
         StoreError,
@@ -131,7 +131,7 @@ fn simulate_power_loss(from: &Path, to: &Path, synced: &DurableData, rng: &mut i
         let mut bytes = fs::read(file.path()).unwrap();
         if name.ends_with(".log") {
             let kept = synced.lengths.get(&name).copied().unwrap_or(0);
-            damage::simulate_power_loss(&mut bytes, kept as usize, rng);
+            power_loss::simulate_power_loss(&mut bytes, kept as usize, rng);
         }
         if name == "synced-up-to" {
             bytes.clone_from(&synced.mark);
@@ -236,7 +236,7 @@ async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
         while bytes == whole {
             match rng.random_range(0..4) {
                 3 => bytes[from] ^= 1 << rng.random_range(0..8),
-                page => damage::LostPage::ALL[page].damage(&mut bytes, from, *length as usize, &mut rng),
+                page => power_loss::LostPage::ALL[page].damage(&mut bytes, from, *length as usize, &mut rng),
             }
         }
         fs::write(&path, &bytes).unwrap();
@@ -274,7 +274,7 @@ async fn what_the_state_lost_is_replayed_from_the_log() {
                 if let Some(name) = wal_lengths(&state.path()).into_keys().max() {
                     let path = state.path().join(name);
                     let mut bytes = fs::read(&path).unwrap();
-                    damage::simulate_power_loss(&mut bytes, 0, &mut rng);
+                    power_loss::simulate_power_loss(&mut bytes, 0, &mut rng);
                     fs::write(path, bytes).unwrap();
                 }
             }

@@ -6,13 +6,13 @@ use std::{path::Path, process::Command};
 use rocksdb::{DB, Options};
 
 use super::{
-    kit::no_failure,
-    refusals::{config, state_dir, store},
+    harness::no_failure,
+    invalid_stores::{config, state_dir, store},
 };
 use crate::{
     command::{self, Body, proto},
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{RaftGroup, codec, identity, state_store::StateStore, tests::kit::CLUSTER},
+    raft::{RaftGroup, codec, state_store::StateStore, store_identity, tests::harness::CLUSTER},
 };
 
 fn open(state: &Path) -> DB {
@@ -20,7 +20,7 @@ fn open(state: &Path) -> DB {
     DB::open_cf(&Options::default(), state, columns).unwrap()
 }
 
-/// `tests/released.rs` has the whole cluster go on; here are its rows.
+/// `tests/upgrade_from_releases.rs` has the whole cluster go on; here are its rows.
 #[test]
 fn the_state_of_a_released_build_round_trips_unchanged() {
     let dir = tempfile::tempdir().unwrap();
@@ -28,7 +28,7 @@ fn the_state_of_a_released_build_round_trips_unchanged() {
     let unpacked = Command::new("tar").arg("-xzf").arg(sample).arg("-C").arg(dir.path()).arg("./mdm1/data").status();
     assert!(unpacked.unwrap().success());
     let data = dir.path().join("mdm1/data");
-    let (identity, _) = identity::read(&data).unwrap().unwrap();
+    let (identity, _) = store_identity::read(&data).unwrap().unwrap();
     let store = StateStore::open(&data, identity, no_failure()).unwrap();
     let (_, rows) = store.shared().read(|state| {
         assert!(state.volume_by_name("demo").is_some() && !state.has_layers());

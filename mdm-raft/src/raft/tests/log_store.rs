@@ -14,7 +14,7 @@ use pflex_proto::ids::{MdmId, StoreUuid};
 use rocksdb::{DB, Options};
 use uuid::Uuid;
 
-use super::kit::{append, entry, identity, no_failure};
+use super::harness::{append, entry, identity, no_failure};
 use crate::raft::{
     FatalHook, StoreError, StoreIdentity,
     log_store::{LogStore, WalSync},

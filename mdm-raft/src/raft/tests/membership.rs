@@ -6,11 +6,11 @@ use pflex_common::net::TlsContext;
 use pflex_proto::ids::{MdmId, StoreUuid};
 use uuid::Uuid;
 
-use super::kit::{Cluster, Member, domain, has_domain, no_failure, until};
+use super::harness::{Cluster, Member, domain, has_domain, no_failure, until};
 use crate::{
     command::{Body, Command, proto},
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
-    raft::{GroupConfig, OpenError, RaftGroup, Role, StoreError, StoreIdentity, identity},
+    raft::{GroupConfig, OpenError, RaftGroup, Role, StoreError, StoreIdentity, store_identity},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +116,7 @@ async fn a_recreated_store_under_an_old_id_gets_no_vote() {
 async fn a_directory_is_opened_by_its_owner_only() {
     let mut member = Member::new(1, 10_000).await;
     member.kill().await;
-    let mut config = GroupConfig::new(super::kit::CLUSTER, MdmId(2), member.address, &TlsContext::plaintext());
+    let mut config = GroupConfig::new(super::harness::CLUSTER, MdmId(2), member.address, &TlsContext::plaintext());
     config.fatal = no_failure();
     let error = RaftGroup::open(member.dir.path(), config.clone()).await.err().unwrap();
     assert!(matches!(error, OpenError::Store(StoreError::OtherNode { .. })), "{error}");
@@ -130,13 +130,13 @@ async fn a_directory_is_opened_by_its_owner_only() {
 #[tokio::test]
 async fn an_interrupted_store_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    let first = super::kit::identity(1);
+    let first = super::harness::identity(1);
     RaftGroup::create_store(dir.path(), first).unwrap();
     // Simulate a crash before the last step of the creation.
-    identity::write(dir.path(), first, identity::Phase::Creating).unwrap();
+    store_identity::write(dir.path(), first, store_identity::Phase::Creating).unwrap();
     let config = || {
         let mut config =
-            GroupConfig::new(super::kit::CLUSTER, MdmId(1), ([127, 0, 0, 1], 0).into(), &TlsContext::plaintext());
+            GroupConfig::new(super::harness::CLUSTER, MdmId(1), ([127, 0, 0, 1], 0).into(), &TlsContext::plaintext());
         config.fatal = no_failure();
         config
     };
@@ -153,8 +153,8 @@ async fn an_interrupted_store_creation_is_repeated() {
 async fn a_taken_port_is_named() {
     let member = Member::new(1, 10_000).await;
     let other = tempfile::tempdir().unwrap();
-    RaftGroup::create_store(other.path(), super::kit::identity(2)).unwrap();
-    let config = GroupConfig::new(super::kit::CLUSTER, MdmId(2), member.address, &TlsContext::plaintext());
+    RaftGroup::create_store(other.path(), super::harness::identity(2)).unwrap();
+    let config = GroupConfig::new(super::harness::CLUSTER, MdmId(2), member.address, &TlsContext::plaintext());
     let error = RaftGroup::open(other.path(), config).await.err().unwrap();
     assert!(matches!(error, OpenError::Listen { address, .. } if address == member.address), "{error}");
     member.group().stop().await;

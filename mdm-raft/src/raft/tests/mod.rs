@@ -3,12 +3,12 @@
 mod catch_up;
 mod cluster;
 mod crash;
-mod faults;
-mod five;
+mod five_members;
 mod formats;
-pub(super) mod kit;
+pub(super) mod harness;
+mod invalid_stores;
 mod log_store;
 mod membership;
+mod openraft_suite;
+mod random_faults;
 mod readdress;
-mod refusals;
-mod suite;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::MdmId;
 
-use super::kit::{CLUSTER, Cluster, domain, until};
+use super::harness::{CLUSTER, Cluster, domain, until};
 use crate::raft::{MdmNode, OfflineStore, StoreError};
 
 /// Moves each member to a port of another loopback address.

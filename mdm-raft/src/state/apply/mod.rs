@@ -1,63 +1,27 @@
 //! Applies commands to the state. Each kind of object has its own file; this one has the steps that all commands share.
 
 mod audit;
-mod bad_token;
-mod catalog;
+mod auth;
 mod cluster;
-mod copies;
-mod cut;
-mod device;
-mod double;
-mod drain;
-mod fault_set;
-mod filling;
 mod health;
-mod joining;
-mod late_servers;
-mod late_trees;
-mod leads;
-mod login;
-mod maintenance;
-mod moves;
-mod older;
 mod pg;
-mod policy;
-mod promote;
-mod properties;
-mod reach;
 mod rebuild;
-mod recovered_pools;
 mod recovery;
-mod refused;
-mod register;
-mod relocate;
-mod rename;
-mod reshape;
-mod rewrap;
-mod scrub;
-mod secret;
-mod session;
-mod settings;
 mod snapshot;
-mod token;
 mod topology;
-mod trees;
-mod undelete;
-mod user;
 mod validate;
-mod verdict;
 mod volume;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-pub use self::policy::SnapshotObstacle;
+pub use self::snapshot::schedule::SnapshotObstacle;
 use super::{
     Applied, MapEvent, State, each_table,
     model::{Counters, Moment, Position, TokenChain},
     rows::cluster::ConfigRow,
 };
 use crate::command::{
-    Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, releases::LAST_UNRECORDED_VERSION,
+    Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, release_versions::LAST_UNRECORDED_VERSION,
 };
 
 /// The inputs of `apply` besides the state and the command.

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::size::format_size;
+use pflex_common::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, DeviceId, PoolId, VtreeId},
     pb::EntityKind,
-    rebuild::RebuildPolicy,
+    rebuild_policy::RebuildPolicy,
 };
 
 use super::{DeviceReports, sum};

@@ -7,9 +7,10 @@
 //! space), `admission` (whether the data still fits after an operation).
 
 mod admission;
-mod first_full;
+pub(super) mod fullness;
 mod pool;
 mod volumes;
+mod writable_estimate;
 
 use std::{collections::BTreeMap, sync::Arc};
 

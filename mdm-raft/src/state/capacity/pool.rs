@@ -16,9 +16,8 @@ use pflex_proto::{
 };
 
 use super::{
-    DeviceReports, DeviceSpace, bytes_of,
-    first_full::{self, Target},
-    scaled, sum,
+    DeviceReports, DeviceSpace, bytes_of, scaled, sum,
+    writable_estimate::{self, Target},
 };
 use crate::{
     placement::FaultDomain,
@@ -229,7 +228,7 @@ fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u
     Some(PoolHeadroom {
         device: first.id,
         percent: reporters.iter().map(Reporter::percent_full).max()?,
-        writable: ByteCount(first_full::writable(&targets, pool.pg_count)),
+        writable: ByteCount(writable_estimate::writable(&targets, pool.pg_count)),
     })
 }
 

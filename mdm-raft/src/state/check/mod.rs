@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ClientId, DeviceId, Member, PgId, PgIndex};
 
-use super::{State, names::NameIndex, sums::PoolTotals};
+use super::{State, name_index::NameIndex, pool_totals::PoolTotals};
 use crate::{
     placement::FaultDomain,
     state::{

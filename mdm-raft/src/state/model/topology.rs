@@ -7,7 +7,7 @@ use pflex_proto::{
         ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, PgIndex, PoolId, ProcessId,
         Revision, SdcId, SdsId,
     },
-    rebuild::RebuildPolicy,
+    rebuild_policy::RebuildPolicy,
 };
 
 use super::{Component, DeviceFaults, FailureHistory, Moment, PoolScrub};

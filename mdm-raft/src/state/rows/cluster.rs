@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pflex_proto::{
-    followed::LeadershipMark,
+    history_position::LeadershipMark,
     ids::{
         ClientId, ClusterGeneration, ClusterId, DeviceId, DomainId, FaultSetId, KeyId, LogTime, MdmId, PoolId,
         Revision, SdcId, SdsId, StoreUuid, TokenId, VolumeId,

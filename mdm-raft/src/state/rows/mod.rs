@@ -3,22 +3,22 @@
 //!
 //! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (I8).
 
-mod authority;
-mod bad_token;
+mod ca;
 pub mod cluster;
 mod event;
 mod health;
+mod io_token;
+mod job;
 mod key;
-pub mod layers;
 mod pg;
 pub mod properties;
 mod recovery;
+mod rejected_tokens;
 mod session;
-mod token;
+pub mod snapshot;
 mod topology;
 mod user;
 mod volume;
-mod work;
 
 use prost::Message;
 

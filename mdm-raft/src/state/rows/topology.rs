@@ -5,16 +5,16 @@ use pflex_proto::{
         ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, PgIndex, PoolId, ProcessId,
         Revision, SdcId, SdsId,
     },
-    rebuild::{RebuildMode, RebuildPolicy},
+    rebuild_policy::{RebuildMode, RebuildPolicy},
 };
 
 use super::{
     Row, RowError, decode_value, encode_value,
     health::{failures, failures_message},
     invalid_field,
+    job::{moment, moment_row},
     key::{KeyWriter, one_u32},
     optional, proto,
-    work::{moment, moment_row},
 };
 use crate::state::{
     model::{

@@ -1,6 +1,6 @@
 //! Rows of users, their passwords and their credentials.
 
-use pflex_proto::{ids::LogTime, roles::Role};
+use pflex_proto::{auth::roles::Role, ids::LogTime};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,

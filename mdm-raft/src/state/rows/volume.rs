@@ -5,8 +5,8 @@ use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
     key::{KeyReader, KeyWriter, one_u64},
-    layers::{tick_of, tick_row},
     proto,
+    snapshot::{tick_of, tick_row},
 };
 use crate::state::{
     model::{Access, BarrierId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},

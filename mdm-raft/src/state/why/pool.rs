@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_common::size::format_size;
+use pflex_common::display::size::format_size;
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at};
@@ -10,7 +10,7 @@ use crate::{
     placement,
     state::{
         PgState, State,
-        filling::capacity_causes,
+        capacity::fullness::capacity_causes,
         model::{JobKind, Pg, Pool},
     },
 };

@@ -5,7 +5,7 @@ use pflex_proto::ids::LogTime;
 use super::{Cause, Explanation, cause};
 use crate::state::{
     State,
-    filling::capacity_causes,
+    capacity::fullness::capacity_causes,
     model::{Volume, VolumeData},
 };
 

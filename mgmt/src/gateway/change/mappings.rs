@@ -12,10 +12,10 @@ use crate::{
     cluster::{Caller, change},
     gateway::{
         Error, Result,
-        call::RequestContext,
         error::Code,
-        id::{Id, Kind},
+        object_id::{Id, Kind},
         params::{Params, missing},
+        request_context::RequestContext,
     },
 };
 

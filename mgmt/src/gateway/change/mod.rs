@@ -1,8 +1,8 @@
 //! Dispatches mutating requests. Each validates all its parameters before its first change.
 
-mod fixed;
+mod fixed_settings;
 mod mappings;
-mod policies;
+mod snapshot_policies;
 mod snapshots;
 mod topology;
 mod volumes;
@@ -12,11 +12,10 @@ use pflex_proto::pb::UserRole;
 use serde_json::{Value, json};
 
 use super::{
-    Error, Result,
-    call::RequestContext,
-    id::{Id, Kind},
-    name,
+    Error, Result, name_encoding,
+    object_id::{Id, Kind},
     params::{Params, missing},
+    request_context::RequestContext,
     route::Change,
 };
 
@@ -36,12 +35,12 @@ impl RequestContext {
     }
 
     async fn create(&self, kind: Kind, params: &Params) -> Result<Id> {
-        fixed::check_new(kind, params)?;
+        fixed_settings::check_new(kind, params)?;
         if kind == Kind::Device {
             return self.add_device(params).await;
         }
         let given = params.name("name")?;
-        let name = given.clone().unwrap_or_else(name::provisional);
+        let name = given.clone().unwrap_or_else(name_encoding::provisional);
         let created = match kind {
             // A server's process registers by this name.
             Kind::Sds if given.is_none() => Err(missing("name")),
@@ -94,7 +93,7 @@ impl RequestContext {
             (SnapshotPolicy, "addSourceVolumeToSnapshotPolicy") => self.add_source(id, params).await,
             (SnapshotPolicy, "removeSourceVolumeFromSnapshotPolicy") => self.remove_source(id, params).await,
             (kind, _) if action == format!("remove{kind}") => self.remove(id).await,
-            (kind, _) => fixed::check(kind, action, &object, params),
+            (kind, _) => fixed_settings::check(kind, action, &object, params),
         }?;
         Ok(json!({}))
     }

@@ -11,15 +11,15 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::change,
+    formatting,
     gateway::{
         Error, Result,
-        call::{RequestContext, label},
         error::Code,
-        id::{Id, Kind},
-        name,
+        name_encoding,
+        object_id::{Id, Kind},
         params::Params,
+        request_context::{RequestContext, label},
     },
-    show,
 };
 
 const MINUTE_MS: u64 = 60_000;
@@ -32,7 +32,7 @@ impl RequestContext {
         for definition in params.require::<Vec<Params>>("snapshotDefs")? {
             let (volume, name) = (definition.id("volumeId", Kind::Volume)?, definition.name("snapshotName")?);
             unnamed.push(name.is_none());
-            targets.push((volume, name.unwrap_or_else(name::provisional)));
+            targets.push((volume, name.unwrap_or_else(name_encoding::provisional)));
         }
         let (ids, group) = match targets.as_slice() {
             [(source, name)] if protect_for_ms == 0 && self.volume(*source).await?.frozen => {
@@ -61,7 +61,7 @@ impl RequestContext {
         if self.volume(source).await?.frozen {
             return self.restore(id, source).await;
         }
-        let (taken, _) = self.take_snapshots(vec![(source, name::provisional())], true, 0).await?;
+        let (taken, _) = self.take_snapshots(vec![(source, name_encoding::provisional())], true, 0).await?;
         let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM returned no snapshot"))?;
         let restored = self.restore(id, temporary).await;
         restored.and(self.remove(temporary).await)
@@ -69,7 +69,7 @@ impl RequestContext {
 
     pub(super) async fn protect(&self, id: Id, params: &Params) -> Result<()> {
         let for_ms = u64::from(params.require::<u32>("retentionPeriodInMin")?) * MINUTE_MS;
-        if self.volume(id).await?.protected_until_ms > show::now_ms() + for_ms + MINUTE_MS {
+        if self.volume(id).await?.protected_until_ms > formatting::now_ms() + for_ms + MINUTE_MS {
             return Err(Error::refused("The retention period of a secure snapshot cannot be shortened"));
         }
         if for_ms != 0 {

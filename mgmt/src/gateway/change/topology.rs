@@ -12,11 +12,10 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{ask, change},
     gateway::{
-        Error, Result,
-        call::{RequestContext, label},
-        id::{Id, Kind},
-        name,
+        Error, Result, name_encoding,
+        object_id::{Id, Kind},
         params::{Params, missing},
+        request_context::{RequestContext, label},
     },
 };
 
@@ -113,7 +112,7 @@ impl RequestContext {
     }
 
     async fn check_device_name(&self, id: Id, sds: &Value, name: &str) -> Result<()> {
-        name::to_cluster_name(name)?;
+        name_encoding::to_cluster_name(name)?;
         let devices = self.objects(Kind::Device).await?;
         if devices.iter().any(|other| other["sdsId"] == *sds && other["name"] == name && other["id"] != json!(id)) {
             return Err(Error::refused("Device name already in use on this Sds. Please use a different name."));

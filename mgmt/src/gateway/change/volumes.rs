@@ -6,13 +6,13 @@ use pflex_proto::pb::{self, admin_client::AdminClient, properties_client::Proper
 
 use crate::{
     cluster::change,
+    formatting,
     gateway::{
         Error, Result,
-        call::RequestContext,
-        id::{Id, Kind},
+        object_id::{Id, Kind},
         params::{Params, missing},
+        request_context::RequestContext,
     },
-    show,
 };
 
 const KIB: u64 = 1 << 10;
@@ -77,7 +77,9 @@ impl RequestContext {
         doomed.retain(|it| {
             family.contains(&Kind::Volume.id(it.id)) && !(id.has_number(it.id) && mode == "DESCENDANTS_ONLY")
         });
-        if let Some(kept) = doomed.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > show::now_ms()) {
+        if let Some(kept) =
+            doomed.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > formatting::now_ms())
+        {
             return Err(Error::refused(format!("Volume {} is mapped or secure; nothing was removed", kept.name)));
         }
         // Descendants first and the named volume last, so that a call that fails half-way can be repeated.

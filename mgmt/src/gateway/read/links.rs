@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::text;
-use crate::gateway::id::Kind::{
+use crate::gateway::object_id::Kind::{
     self, Device, FaultSet, ProtectionDomain, Sdc, Sds, SnapshotPolicy, StoragePool, System, VTree, Volume,
 };
 

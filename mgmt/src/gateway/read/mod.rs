@@ -14,11 +14,10 @@ use pflex_common::registration::quoted;
 use serde_json::{Value, json};
 
 use super::{
-    Error, Result,
-    call::RequestContext,
-    id::{Id, Kind},
-    name,
+    Error, Result, name_encoding,
+    object_id::{Id, Kind},
     params::Params,
+    request_context::RequestContext,
     route::Query,
 };
 
@@ -79,7 +78,7 @@ impl RequestContext {
 
     async fn id_by_name(&self, kind: Kind, name: &str) -> Result<Id> {
         if kind == Kind::Volume {
-            let stored = name::to_cluster_name(name).map_err(|_| Error::not_found(kind))?;
+            let stored = name_encoding::to_cluster_name(name).map_err(|_| Error::not_found(kind))?;
             return Ok(kind.id(self.volume_named(stored).await?.id));
         }
         match name.split_once(',') {

@@ -14,9 +14,9 @@ use crate::{
     cluster::{Rate, Traffic},
     gateway::{
         Error, Result,
-        call::RequestContext,
-        id::{Id, Kind},
+        object_id::{Id, Kind},
         params::Params,
+        request_context::RequestContext,
     },
 };
 

@@ -4,7 +4,7 @@ use pflex_proto::pb::ClusterMember;
 use serde_json::{Value, json};
 
 use super::topology::host_and_port;
-use crate::gateway::{Result, call::RequestContext, id::Kind};
+use crate::gateway::{Result, object_id::Kind, request_context::RequestContext};
 
 impl RequestContext {
     pub(super) async fn system(&self) -> Result<Value> {

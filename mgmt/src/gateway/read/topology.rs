@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::gateway::{
     Result,
-    call::{Properties, RequestContext, label},
-    id::{Id, Kind},
-    name::to_api_name,
+    name_encoding::to_api_name,
+    object_id::{Id, Kind},
+    request_context::{Properties, RequestContext, label},
 };
 
 impl RequestContext {

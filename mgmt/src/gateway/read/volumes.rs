@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use super::topology::sdc_ip;
 use crate::{
+    formatting,
     gateway::{
         Result,
-        call::{Properties, RequestContext, label},
-        id::{Id, Kind},
-        name::to_api_name,
+        name_encoding::to_api_name,
+        object_id::{Id, Kind},
+        request_context::{Properties, RequestContext, label},
     },
-    show,
 };
 
 /// The data needed to build a volume object, besides the volume's own row.
@@ -94,7 +94,7 @@ impl RequestContext {
                 "numOfSourceVolumes": schedule.volumes.len(),
                 "numOfAutoSnapshots": volumes.iter().filter(|volume| volume.policy_id == schedule.id).count(),
                 "lastAutoSnapshotCreationFailureReason": if schedule.failure.is_empty() { "NR" } else { schedule.failure.as_str() },
-                "nextAutoSnapshotCreationTime": (show::now_ms() + schedule.next_in_ms) / 1_000,
+                "nextAutoSnapshotCreationTime": (formatting::now_ms() + schedule.next_in_ms) / 1_000,
             })
         };
         Ok(schedules.iter().map(policy).collect())

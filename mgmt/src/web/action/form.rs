@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use super::{
     FormValues,
-    table::{ACTIONS, Action, Field, FieldKind, FormLocation},
+    definitions::{ACTIONS, Action, Field, FieldKind, FormLocation},
 };
 use crate::{cluster::ClusterPoll, login::Viewer};
 

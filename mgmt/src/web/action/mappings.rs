@@ -1,6 +1,6 @@
 //! Making and changing mappings. What a request does not name stays as it is.
 
-use pflex_common::guards;
+use pflex_common::safety_warnings;
 use pflex_proto::pb::{
     Access, LimitMappingRequest, ListRequest, MapVolumeIfRequest, MappingReply, Sdc, Volume, admin_client::AdminClient,
     properties_client::PropertiesClient,
@@ -45,7 +45,7 @@ pub(super) async fn request(
     let access = match can_write {
         Some(true) => Access::ReadWrite,
         Some(false) => Access::ReadOnly,
-        None => guards::default_access(&found, sdc_id),
+        None => safety_warnings::default_access(&found, sdc_id),
     };
     let access = access.into();
     let request =

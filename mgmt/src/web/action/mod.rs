@@ -1,19 +1,19 @@
 //! The console's actions. One table defines each action's form, HTTP API route and OpenAPI entry; [`run`] executes an
 //! action as the logged-in user.
 
+mod definitions;
+mod execute;
 mod form;
-mod given;
-mod guarded;
 mod mappings;
-mod people;
-mod perform;
+mod notifications;
+mod params;
+mod safety_checks;
 mod schedules;
 mod snapshots;
-mod table;
-mod telling;
+mod users_and_keys;
 
+pub(crate) use definitions::{ACTIONS, Action, Field, FieldKind, FormLocation};
 pub(crate) use form::forms;
-pub(crate) use given::{ActionError, ActionParams};
-pub(crate) use guarded::{risk, run};
-pub(crate) use table::{ACTIONS, Action, Field, FieldKind, FormLocation};
-pub(crate) use telling::{FormValues, form_values};
+pub(crate) use notifications::{FormValues, form_values};
+pub(crate) use params::{ActionError, ActionParams};
+pub(crate) use safety_checks::{risk, run};

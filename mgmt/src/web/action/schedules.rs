@@ -7,7 +7,7 @@ use pflex_proto::pb::{
 };
 use tonic::Code;
 
-use super::{ActionError, ActionParams, table::ScheduleVerb as Verb};
+use super::{ActionError, ActionParams, definitions::ScheduleVerb as Verb};
 use crate::{
     cluster::{ask, change},
     login::Viewer,

@@ -7,7 +7,7 @@ use pflex_proto::pb::{
     UndeleteVolumeRequest, snapshots_client::SnapshotsClient,
 };
 
-use super::{ActionError, ActionParams, table::SnapshotVerb as Verb};
+use super::{ActionError, ActionParams, definitions::SnapshotVerb as Verb};
 use crate::{cluster::change, login::Viewer};
 
 /// Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.

@@ -1,10 +1,10 @@
 //! The link to one device: at most one connection, opened on demand, and the sessions on it.
 //!
 //! One task owns all state ([`task`]). Requests reach it through a bounded channel, and each completes exactly once,
-//! with a reply or an [`AttemptError`]. The protocol logic is in [`core`], which does no I/O. The link never resends a
+//! with a reply or an [`AttemptError`]. The protocol logic is in [`state_machine`], which does no I/O. The link never resends a
 //! request: retries are up to the caller, which knows about route and token changes.
 
-mod core;
+mod state_machine;
 mod task;
 
 use std::sync::Arc;
@@ -15,11 +15,7 @@ use pflex_proto::data::{AllocationReply, Checksums, Refusal, WriteKind, ZerosRep
 use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
 use tokio::sync::{mpsc, oneshot};
 
-use super::plan::Part;
-use super::routes::Routes;
-use super::tokens::VolumeAuth;
-use super::waits::IoStalls;
-use super::{Generations, IoTimeouts};
+use super::{Generations, IoTimeouts, chunk_layout::Part, io_stalls::IoStalls, routes::Routes, tokens::VolumeAuth};
 
 /// Capacity of the channel to the link's task. The task drains it at every wake-up, so this only bounds a burst.
 const CHANNEL_CAPACITY: usize = 1024;

@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use futures::Stream;
 use pflex_common::display::format_duration;
 use pflex_common::net;
-use pflex_common::net::data::{DataStream, dial_data};
+use pflex_common::net::data_connection::{DataStream, dial_data};
 use pflex_proto::data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal};
 use pflex_proto::frame::{FrameHeader, FrameKind, HEADER_SIZE, encode_frame};
 use tokio::io::{AsyncReadExt, AsyncWrite as _, AsyncWriteExt};
@@ -21,12 +21,12 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_stream::wrappers::WatchStream;
 use tracing::{debug, info};
 
-use super::super::routes::Routes;
-use super::super::waits::IoStalls;
-use super::super::{Generations, IoTimeouts};
-use super::core::{ConnectionFault, LinkState, has_moved};
-use super::{AttemptError, Greeting, Submission};
-use crate::buffers::poll_fill;
+use super::{
+    super::{Generations, IoTimeouts, routes::Routes},
+    AttemptError, Greeting, Submission,
+    state_machine::{ConnectionFault, LinkState, has_moved},
+};
+use crate::{engine::io_stalls::IoStalls, socket_buffers::poll_fill};
 
 /// Interval between checks for request timeouts.
 const TICK: Duration = Duration::from_millis(250);

@@ -2,25 +2,26 @@
 //!
 //! In lease mode a token covers any IO until it expires, so authorisation is off the IO path: IO never waits as long as
 //! the MDM answers once in 45 s (S21). The client does not track expiry: the SDS decides, and its refusal triggers a
-//! renewal. Renewal times are decided in [`schedule`]. In per-io mode the volume's token only opens sessions, and each
-//! operation requests its own token ([`super::operation_tokens`]).
+//! renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens sessions, and each
+//! operation requests its own token ([`per_io`]).
 
-mod schedule;
+pub mod per_io;
+mod renewal_schedule;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
+use pflex_proto::auth::io_token::TokenKey;
 use pflex_proto::ids::VolumeId;
-use pflex_proto::token::TokenKey;
 use rand::RngExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use self::schedule::Schedule;
-use super::operation_tokens::{PerIoTokenQueue, Plan, TokenResult};
+use self::renewal_schedule::Schedule;
+use per_io::{PerIoTokenQueue, Plan, TokenResult};
 
 /// Minimum interval between token requests to the MDM, whatever triggers them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);

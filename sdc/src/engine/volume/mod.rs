@@ -2,18 +2,18 @@
 //!
 //! Each part of a read or write goes through the same retry loop ([`Volume::attempt`]): find the primary, send,
 //! classify the error, back off, retry. A write also locks its range in the ledger; see [`write`]. Block status is
-//! queried chunk by chunk; see [`allocation`].
+//! queried chunk by chunk; see [`block_status`].
 //!
 //! The unit of atomicity is a 4 KiB block: the primary updates a block atomically, as seen by all clients. A write that
 //! spans blocks or chunks is not atomic. Overlapping writes of this process are serialised as a whole, but another
 //! client may see one part before another, as on any disk.
 
-mod allocation;
-mod changes;
-mod pace;
-mod unflushed;
+mod backoff;
+mod block_status;
+mod changed_blocks;
 mod write;
-mod zeros;
+mod write_zeroes;
+mod writeback_flush;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -21,24 +21,24 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
+use pflex_proto::auth::io_token::Rights;
 use pflex_proto::data::WriteKind;
 use pflex_proto::geometry::CHUNK_SIZE;
 use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId, VtreeId};
-use pflex_proto::token::Rights;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use self::pace::Backoff;
-use self::unflushed::Unflushed;
-use super::Engine;
-use super::in_flight::InFlight;
-use super::ledger::WriteTracker;
-use super::link::{AttemptError, DeviceReply, Operation, Request};
-use super::marks::VolatilityIds;
-use super::operation_tokens::Plan;
-use super::plan::{Layout, Part, split_at_block_boundaries, whole_blocks};
-use super::tokens::VolumeAuth;
-use super::verdict::{RetryDecision, classify};
+use self::{backoff::Backoff, writeback_flush::Unflushed};
+use super::{
+    Engine,
+    chunk_layout::{Layout, Part, split_at_block_boundaries, whole_blocks},
+    in_flight::InFlight,
+    link::{AttemptError, DeviceReply, Operation, Request},
+    retry_policy::{RetryDecision, classify},
+    tokens::{VolumeAuth, per_io::Plan},
+    unflushed_marks::VolatilityIds,
+    write_tracker::WriteTracker,
+};
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 
 /// Maximum parts of one request in flight. Covers the largest read or write (33 parts), but keeps a 4 GiB TRIM from
@@ -537,6 +537,6 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
     }
 
     async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
-        allocation::extents(&self.volume, range, max).await
+        block_status::extents(&self.volume, range, max).await
     }
 }

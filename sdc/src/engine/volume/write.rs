@@ -11,16 +11,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pflex_common::display::format_duration;
+use pflex_proto::auth::io_token::Rights;
 use pflex_proto::data::{Checksums, WriteKind};
 use pflex_proto::ids::OperationId;
-use pflex_proto::token::Rights;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::super::link::{AttemptError, DeviceReply, Operation, Request, Write};
-use super::super::plan::Part;
-use super::{Attempts, Target, Volume};
-use crate::block::{ByteRange, IoError};
+use super::{
+    super::link::{AttemptError, DeviceReply, Operation, Request, Write},
+    Attempts, Target, Volume,
+};
+use crate::{
+    block::{ByteRange, IoError},
+    engine::chunk_layout::Part,
+};
 
 /// Pause between attempts to fence.
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -4,12 +4,12 @@
 //! the driver answers. A client waits for each option's reply before it sends the next, but may pipeline requests right
 //! behind GO; those bytes stay in the input buffer.
 
-mod meta;
+mod meta_context;
 
 use bytes::{Buf, BufMut, BytesMut};
 use pflex_proto::ids::VolumeId;
 
-pub use self::meta::MetaRequest;
+pub use self::meta_context::MetaRequest;
 use super::wire::{
     BASE_ALLOCATION, BASE_ALLOCATION_ID, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, INIT_MAGIC, MAXIMUM_OPTION_LENGTH,
     MAXIMUM_PAYLOAD, MAXIMUM_SKIPPED_OPTION, MAXIMUM_STRING, Mode, OPTION_MAGIC, OPTION_REPLY_MAGIC,
@@ -199,7 +199,7 @@ impl Handshake {
                     refuse(output, kind, rep::ERR_INVALID, "negotiate structured replies or extended headers first");
                     return None;
                 }
-                let request = meta::parse(kind, data);
+                let request = meta_context::parse(kind, data);
                 if request.is_none() {
                     refuse(output, kind, rep::ERR_INVALID, "malformed request for metadata contexts");
                 }

@@ -1,6 +1,6 @@
 //! Accepts connections on TCP and unix sockets, and spawns a task for each.
 
-mod handshakes;
+mod handshake_limit;
 
 use std::io;
 use std::sync::Arc;
@@ -17,9 +17,11 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span, warn};
 
-use self::handshakes::Handshakes;
-use super::budget::{Budget, STALL_TIMEOUT};
-use super::connection::{self, ConnectionError, Service};
+use self::handshake_limit::Handshakes;
+use super::{
+    connection::{self, ConnectionError, Service},
+    memory_budget::{Budget, STALL_TIMEOUT},
+};
 use crate::block::Exports;
 
 /// Delay after a failed accept, which would fail again immediately while the process is out of file descriptors.

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::*;
-use crate::device::{FileConfig, Outcome, conformance, run};
+use crate::device::{FileConfig, Outcome, run, testing::conformance};
 
 const FRONT: u64 = 1 << 20;
 

@@ -1,16 +1,17 @@
 //! The part of `sds_local.db` that a device store needs: five tables of rows, read whole at open, changed by atomic
 //! synced batches. RocksDB in daemons, a map in memory in crash tests.
 
-#[cfg(test)]
-mod memory;
-mod rocks;
+pub(super) mod pg_configs;
+mod rocksdb_store;
+pub(super) mod snapshot_trees;
+pub(super) mod watermarks;
 
 use pflex_proto::ids::DeviceUuid;
 
-#[cfg(test)]
-pub use self::memory::MemoryMeta;
-pub use self::rocks::LocalDb;
+pub use self::rocksdb_store::LocalDb;
 use super::error::MetaError;
+#[cfg(test)]
+pub use super::testing::memory_meta_store::MemoryMeta;
 
 /// A metadata table. Each device has its own key space in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -1,17 +1,17 @@
 //! The store's tests: crash simulation, the ordinary cases by name, and refusals at open.
 
-mod capacity;
-mod crash;
-mod format;
-mod layers;
-mod local_db;
-mod notes;
-mod open;
-mod pace;
-mod paths;
+mod basic_operations;
+mod checkpoint_pacing;
+mod crash_recovery;
+mod format_and_open;
+mod format_compatibility;
+mod full_file_system;
+mod pg_split;
 mod power_cut;
-mod sort;
-mod space;
+mod rocksdb_power_loss;
+mod rollback_detection;
+mod snapshot_free_space;
+mod snapshot_layers;
 
 use std::{
     cell::Cell,

@@ -3,9 +3,9 @@
 //! Tokens, samples, leaderships and sessions produce no events. Tokens have their own hash-chained record, samples are
 //! a record themselves, and the others are routine.
 
-mod copies;
 pub(super) mod labels;
 mod recovery;
+mod replicas;
 
 use pflex_proto::ids::ClientId;
 

@@ -5,7 +5,7 @@ use crate::{
     command::proto,
     state::{
         State,
-        apply::double::listed,
+        apply::pg::split::listed,
         model::{Severity, VolumeData},
     },
 };

@@ -1,24 +1,26 @@
 //! The model of capacity: single cases here, and random clusters in `random`.
 
-mod cluster;
+pub(super) mod fullness;
 mod random;
+mod simulated_cluster;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::ids::{ByteCount, DeviceId};
 
-use self::cluster::{Cluster, MIB};
+use self::simulated_cluster::{Cluster, MIB};
 use super::{
-    cuts::take_snapshots,
-    leader::settle,
-    relocation::begin_move,
-    snapshots::{clone, delete_volume, volume},
-    world::lost,
+    snapshot::{
+        barrier::take_snapshots,
+        operations::{clone, delete_volume, volume},
+    },
+    testing::{leader::settle, world::lost},
+    volume::volume_move::begin_move,
 };
 use crate::{
     command::{Body, proto},
+    reconciler::primary_balance::BalancerState,
     state::{DeviceReports, Operation, model::Fullness},
-    upkeep::leads::BalancerState,
 };
 
 /// Three servers with 180 MiB for clients in pool `p`, and 900 MiB in pool `q`.

@@ -4,16 +4,16 @@ use pflex_proto::ids::{SdsId, VtreeId};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::{
-    super::{
-        cuts::take_snapshots, leader::run_planner, rebuilds::complete_all_resyncs, snapshots::volume, world::lost,
-    },
-    cluster::{Bug, Cluster, MIB, POOLS},
-};
+use super::simulated_cluster::{Bug, Cluster, MIB, POOLS};
 use crate::{
     command::{Body, proto},
+    reconciler::primary_balance::BalancerState,
+    state::tests::{
+        rebuild::jobs::complete_all_resyncs,
+        snapshot::{barrier::take_snapshots, operations::volume},
+        testing::{leader::run_planner, world::lost},
+    },
     testing::{Seeds, rng},
-    upkeep::leads::BalancerState,
 };
 
 const STEPS: u64 = 20;

@@ -1,0 +1,93 @@
+//! `bench-mdm`: generates load on a Raft group of metadata managers, or the same load on etcd.
+//!
+//! It neither starts nor kills processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure. Every
+//! command prints one JSON object on one line.
+//!
+//! Reading order: `target` (the operations on either system), `load` (clients that each have one operation in flight),
+//! `latency`, `gap` (the cost of a leader's death), `fill` (many objects), `fleet` (many servers and clients that send
+//! heartbeats and renew tokens).
+
+mod failover_gap;
+mod fill;
+mod fleet;
+mod latency;
+mod load;
+mod target;
+
+use std::time::Duration;
+
+use clap::{Parser, Subcommand, ValueEnum};
+use pflex_common::net::Endpoint;
+
+/// The clients share the processors with the members of either system, and glibc's malloc took an eighth of their time.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// Load on the metadata managers, or the same on etcd.
+#[derive(Parser, Debug)]
+#[command(name = "bench-mdm")]
+struct Args {
+    #[command(subcommand)]
+    command: Command,
+    /// The members' client ports.
+    #[arg(long, global = true, value_delimiter = ',', value_name = "HOST:PORT,...")]
+    at: Vec<Endpoint>,
+}
+
+/// Which system is measured.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+enum System {
+    /// pflex's metadata managers.
+    Pflex,
+    /// etcd, for comparison.
+    Etcd,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Durable writes: renames a volume, or puts a key.
+    Writes(LoadArgs),
+    /// Linearizable reads of one volume or one key.
+    Reads(LoadArgs),
+    /// No-op health checks, which measure the maximum gRPC call rate between these clients and servers.
+    Empty(LoadArgs),
+    /// Writes for a while and prints the longest time between two acknowledgements.
+    Gap(LoadArgs),
+    /// Creates pools and volumes as fast as possible.
+    Fill(fill::FillArgs),
+    /// Simulated storage servers and clients that send heartbeats and health reports, watch the map and renew tokens.
+    Fleet(fleet::FleetArgs),
+}
+
+#[derive(clap::Args, Debug)]
+struct LoadArgs {
+    #[arg(long)]
+    system: System,
+    /// Number of clients, each with its own connection and one operation in flight.
+    #[arg(long, default_value_t = 1)]
+    clients: u32,
+    #[arg(long, default_value_t = 8)]
+    seconds: u64,
+}
+
+impl LoadArgs {
+    fn duration(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    anyhow::ensure!(!args.at.is_empty(), "give the members' addresses with --at");
+    let line = match args.command {
+        Command::Writes(load) => load::run(load::Kind::Write, &load, args.at).await?,
+        Command::Reads(load) => load::run(load::Kind::Read, &load, args.at).await?,
+        Command::Empty(load) => load::run(load::Kind::Empty, &load, args.at).await?,
+        Command::Gap(load) => failover_gap::run(&load, args.at).await?,
+        Command::Fill(fill) => fill::run(&fill, args.at).await?,
+        Command::Fleet(fleet) => fleet::run(&fleet, args.at).await?,
+    };
+    println!("{line}");
+    Ok(())
+}

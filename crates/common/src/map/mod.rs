@@ -1,0 +1,16 @@
+//! The cluster map as SDSs, SDCs and tools know it: validated types, whole updates, and the task that keeps it fresh.
+
+mod client_subset;
+mod cluster_map;
+mod cow_table;
+pub mod id_ranges;
+mod objects;
+mod snapshot_trees;
+mod to_protobuf;
+mod watcher;
+
+pub use cluster_map::ClusterMap;
+pub use cow_table::{Table, TableKey};
+pub use objects::{Access, DeviceInfo, Limits, Mapping, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
+pub use snapshot_trees::{TreeInfo, VolumeLayers};
+pub use watcher::{Watcher, watch, watch_from};

@@ -1,0 +1,61 @@
+//! The caller metadata attached to every MDM request.
+
+use std::{sync::Arc, time::Duration};
+
+use pflex_proto::{
+    auth::bearer::AUTHORIZATION,
+    history_position::HistoryPosition,
+    ids::{ClusterGeneration, ClusterId},
+    status,
+};
+use tonic::{
+    Request, Status,
+    metadata::{Ascii, MetadataValue},
+    service::{Interceptor, interceptor::InterceptedService},
+};
+
+use super::secret_guard::SecretGuard;
+use crate::telemetry::rpc::InstrumentedChannel;
+
+/// An instrumented channel that adds the client's cluster id to every call.
+pub type Connection = InterceptedService<InstrumentedChannel<SecretGuard>, CallMetadata>;
+
+/// Adds the metadata that lets an MDM reject clients of another cluster, a newer generation (S19) or a later history
+/// point (S18). Also sets the request timeout, so that the MDM does not propose expired requests.
+#[derive(Clone, Debug)]
+pub struct CallMetadata {
+    pub(super) cluster: Option<ClusterId>,
+    pub(super) generation: ClusterGeneration,
+    pub(super) timeout: Option<Duration>,
+    /// The newest history point that the client has seen, and the client's name.
+    pub(super) followed: Option<(HistoryPosition, Arc<str>)>,
+    /// The caller's credential: a login token or an API key.
+    pub(super) token: Option<MetadataValue<Ascii>>,
+}
+
+impl Interceptor for CallMetadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(timeout) = self.timeout {
+            request.set_timeout(timeout);
+        }
+        if let Some(cluster) = self.cluster {
+            let value = MetadataValue::try_from(cluster.to_string()).expect("a uuid is ASCII");
+            request.metadata_mut().insert(status::CLUSTER_ID, value);
+        }
+        if self.generation != ClusterGeneration(0) {
+            request.metadata_mut().insert(status::CLUSTER_GENERATION, self.generation.0.into());
+        }
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert(AUTHORIZATION, token.clone());
+        }
+        if let Some((followed, name)) = &self.followed {
+            let value = MetadataValue::try_from(followed.to_string()).expect("numbers and dots are ASCII");
+            request.metadata_mut().insert(status::FOLLOWED, value);
+            // The name is only diagnostic, so an invalid header value is omitted.
+            if let Ok(name) = MetadataValue::try_from(&**name) {
+                request.metadata_mut().insert(status::CALLER, name);
+            }
+        }
+        Ok(request)
+    }
+}

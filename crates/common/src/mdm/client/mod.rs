@@ -1,0 +1,549 @@
+//! The leader-following client.
+
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+    pin::Pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use pflex_proto::{
+    auth::bearer::Bearer,
+    history_position::HistoryPosition,
+    ids::{ClientId, ClusterGeneration, ClusterId},
+    pb::{HistoryPoint, OpenClientRequest, RequestId, sessions_client::SessionsClient},
+    status::{self, Reason},
+};
+use rand::RngExt as _;
+use tokio::time::Instant;
+use tonic::{
+    Response, Status,
+    metadata::{Ascii, MetadataValue},
+    service::interceptor::InterceptedService,
+    transport::Channel,
+};
+
+use super::{
+    MdmError,
+    call_metadata::{CallMetadata, Connection},
+    retry_policy::{FailureKind, classify},
+    rollback_detection::History,
+    secret_guard::SecretGuard,
+    session::Session,
+};
+use crate::{
+    certificate::ProcessRole,
+    durable_file,
+    net::{Endpoint, ExpectedPeer, TlsContext},
+    telemetry::rpc::InstrumentedChannel,
+};
+
+/// Initial back-off after all members have failed; doubles up to [`MAX_BACKOFF`]. An election takes 0.5 to 1.5 s.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+
+/// The overall and per-attempt timeouts of a call.
+#[derive(Clone, Copy, Debug)]
+pub struct CallTimeouts {
+    /// For the whole call.
+    pub deadline: Duration,
+    /// For one attempt: a frozen leader must not use up the whole deadline.
+    pub attempt: Duration,
+}
+
+impl CallTimeouts {
+    /// `deadline` in all, with attempts of 1.5 s.
+    pub const fn within(deadline: Duration) -> Self {
+        Self { deadline, attempt: Duration::from_millis(1_500) }
+    }
+}
+
+/// An MDM client that finds the leader by trying members and following redirects. Cheap to clone; clones share one
+/// session.
+///
+/// It starts with the configured members and switches to the current membership on [`MdmClient::learn_members`]. The
+/// configured members are added back when none of those answers.
+#[derive(Clone, Debug)]
+pub struct MdmClient {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    name: Arc<str>,
+    tls: TlsContext,
+    configured: Vec<Endpoint>,
+    /// Where learned members are kept for the next start.
+    members_file: Option<PathBuf>,
+    state: Mutex<State>,
+    /// The newest history point that this component has seen.
+    history: History,
+    /// Held across the await so that concurrent first writes open one session, not many.
+    session: tokio::sync::Mutex<Option<Session>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Empty only if no members were configured.
+    members: Vec<Endpoint>,
+    /// Log index of this membership; 0 for the configured list.
+    members_as_of: u64,
+    cluster: Option<ClusterId>,
+    /// The newest cluster generation seen; 0 if none.
+    generation: ClusterGeneration,
+    channels: HashMap<Endpoint, Channel>,
+    leader: Option<Endpoint>,
+    token: Option<MetadataValue<Ascii>>,
+    next_index: usize,
+    /// A session in which a request will never be answered. Its low-water mark would stand still and the MDM would have
+    /// to keep every later outcome, so the next write opens another session.
+    abandoned: Option<ClientId>,
+}
+
+/// Guard for a request in flight. If dropped unanswered, after a timeout or cancellation, it abandons the session.
+struct RequestGuard<'a> {
+    shared: &'a Shared,
+    request: RequestId,
+    answered: bool,
+}
+
+impl Drop for RequestGuard<'_> {
+    fn drop(&mut self) {
+        if !self.answered {
+            let mut state = self.shared.state.lock().expect("no code panics while it holds this lock");
+            state.abandoned = Some(ClientId(self.request.client_id));
+        }
+    }
+}
+
+/// What a call does to the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CallKind {
+    Read,
+    Write,
+}
+
+/// Maximum number of times that a read's per-attempt timeout is doubled.
+const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
+
+/// One attempt at a request, type-erased so that the retry loops are compiled once rather than per request type. The
+/// reply is stored in an [`ReplySlot`].
+type AttemptFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send + 'a>>;
+type Attempt<'a> = dyn Fn(Connection) -> AttemptFuture<'a> + Sync + 'a;
+type WriteAttempt<'a> = dyn Fn(Connection, RequestId) -> AttemptFuture<'a> + Sync + 'a;
+
+/// Holds the reply of a successful attempt.
+struct ReplySlot<T>(Mutex<Option<T>>);
+
+impl<T> Default for ReplySlot<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<T: Send> ReplySlot<T> {
+    fn capture<'a>(&'a self, call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a) -> AttemptFuture<'a> {
+        Box::pin(async move {
+            let answer = call.await?.into_inner();
+            *self.0.lock().expect("no code panics while it holds this lock") = Some(answer);
+            Ok(())
+        })
+    }
+
+    /// Returns the reply; an attempt must have succeeded.
+    fn take(self) -> T {
+        let answer = self.0.into_inner().expect("no code panics while it holds this lock");
+        answer.expect("a successful attempt stores its reply")
+    }
+}
+
+impl MdmClient {
+    /// Creates a client. `name` identifies the caller in the audit log; `members` is the configured list.
+    pub fn new(name: impl Into<String>, members: Vec<Endpoint>, tls: &TlsContext) -> Self {
+        Self::build(name.into(), members, None, tls.clone())
+    }
+
+    /// Like [`new`](Self::new), but persists learned members in `members_file`, so that a restart finds the cluster
+    /// even if all configured members were replaced. An unreadable file is ignored. The sibling file `followed` stores
+    /// the newest history point, to detect rolled-back MDMs (S18).
+    pub fn with_members_file(
+        name: impl Into<String>,
+        members: Vec<Endpoint>,
+        members_file: PathBuf,
+        tls: &TlsContext,
+    ) -> Self {
+        Self::build(name.into(), members, Some(members_file), tls.clone())
+    }
+
+    /// Returns the TLS context of this client's connections.
+    pub fn tls(&self) -> &TlsContext {
+        &self.shared.tls
+    }
+
+    fn build(name: String, configured: Vec<Endpoint>, members_file: Option<PathBuf>, tls: TlsContext) -> Self {
+        let remembered = members_file.as_deref().map(load_members).unwrap_or_default();
+        let members = if remembered.is_empty() { configured.clone() } else { union(remembered, &configured) };
+        // Start at a random member to spread watchers across the MDMs.
+        let next_index = rand::rng().random_range(0..members.len().max(1));
+        let state = Mutex::new(State { members, next_index, ..State::default() });
+        let session = tokio::sync::Mutex::default();
+        let history =
+            History::open(members_file.as_deref().map(|members_file| members_file.with_file_name("followed")));
+        Self { shared: Arc::new(Shared { name: name.into(), tls, configured, members_file, state, history, session }) }
+    }
+
+    /// Records the membership as of log index `as_of`. An older list comes from a lagging or removed member and is
+    /// ignored.
+    pub async fn learn_members(&self, as_of: u64, members: Vec<Endpoint>) {
+        {
+            let mut state = self.state();
+            if members.is_empty() || as_of < state.members_as_of {
+                return;
+            }
+            state.members_as_of = as_of;
+            if state.members == members {
+                return;
+            }
+            state.members.clone_from(&members);
+        }
+        let Some(members_file) = self.shared.members_file.clone() else { return };
+        let written = tokio::task::spawn_blocking(move || {
+            let lines: String = members.iter().map(|member| format!("{member}\n")).collect();
+            durable_file::replace(&members_file, lines.as_bytes())
+        });
+        // Not fatal: the file is read only at startup, which also has the configured members.
+        if let Ok(Err(error)) = written.await {
+            tracing::warn!("cannot save the list of MDMs: {error}: {}", error.io());
+        }
+    }
+
+    /// Sets the credential for later calls, and drops the session, which belongs to the previous caller.
+    pub async fn set_token(&self, token: Option<&Bearer>) {
+        let token = token.map(|token| {
+            let mut value = MetadataValue::try_from(token.header()).expect("hexadecimal digits are ASCII");
+            value.set_sensitive(true);
+            value
+        });
+        self.state().token = token;
+        *self.shared.session.lock().await = None;
+    }
+
+    /// Sets the cluster id sent with later calls.
+    pub fn set_cluster(&self, cluster: ClusterId) {
+        self.state().cluster = Some(cluster);
+        self.shared.history.set_cluster(cluster);
+    }
+
+    /// Records a history point reported by an MDM of this generation. Later calls carry the point, and MDMs that lack
+    /// it refuse them (S18).
+    pub fn observe_history(&self, generation: ClusterGeneration, point: &HistoryPoint) {
+        self.shared.history.advance(HistoryPosition::from_message(generation, point));
+    }
+
+    /// Persists the history point as it advances, until the future is dropped.
+    pub async fn persist_history(&self) {
+        self.shared.history.persist().await;
+    }
+
+    /// Raises the cluster generation sent with later calls; an older one is ignored (S19).
+    pub fn set_generation(&self, generation: ClusterGeneration) {
+        let mut state = self.state();
+        state.generation = state.generation.max(generation);
+    }
+
+    /// Returns the newest cluster generation seen, or 0 if none.
+    pub fn generation(&self) -> ClusterGeneration {
+        self.state().generation
+    }
+
+    /// The members as last known.
+    pub fn members(&self) -> Vec<Endpoint> {
+        self.state().members.clone()
+    }
+
+    /// A call that changes nothing, on the leader.
+    ///
+    /// # Errors
+    /// See [`MdmError`]; never `Unknown`.
+    pub async fn read<T, F, Fut>(&self, timeouts: CallTimeouts, call: F) -> Result<T, MdmError>
+    where
+        T: Send,
+        F: Fn(Connection) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        let answer = ReplySlot::default();
+        match self.retry_loop(timeouts, CallKind::Read, &|connection| answer.capture(call(connection))).await {
+            Ok(()) => Ok(answer.take()),
+            Err(MdmError::Unknown { waited, last }) => {
+                Err(MdmError::NoLeader { members: self.member_list(), waited, last: Some(last) })
+            }
+            Err(other) => Err(other),
+        }
+    }
+
+    /// A call that changes something, exactly once however often it must be sent.
+    ///
+    /// # Errors
+    /// See [`MdmError`].
+    pub async fn write<T, F, Fut>(&self, timeouts: CallTimeouts, call: F) -> Result<T, MdmError>
+    where
+        T: Send,
+        F: Fn(Connection, RequestId) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        let answer = ReplySlot::default();
+        self.write_once(timeouts, &|connection, request| answer.capture(call(connection, request))).await?;
+        Ok(answer.take())
+    }
+
+    async fn write_once(&self, timeouts: CallTimeouts, call: &WriteAttempt<'_>) -> Result<(), MdmError> {
+        let started = Instant::now();
+        loop {
+            let left = CallTimeouts { deadline: timeouts.deadline.saturating_sub(started.elapsed()), ..timeouts };
+            let request = self.begin_request(left).await?;
+            let mut unanswered = RequestGuard { shared: &self.shared, request, answered: false };
+            let outcome = self.retry_loop(left, CallKind::Write, &|connection| call(connection, request)).await;
+            unanswered.answered = !matches!(outcome, Err(MdmError::Unknown { .. }));
+            drop(unanswered);
+            let mut session = self.shared.session.lock().await;
+            let ours = session.as_mut().filter(|session| session.client() == ClientId(request.client_id));
+            match &outcome {
+                // A session that was already gone before this request reached it: nothing was executed, start over.
+                Err(error @ MdmError::Refused(_)) if error.reason() == Some(Reason::SessionExpired) => {
+                    if ours.is_some() {
+                        *session = None;
+                    }
+                    if started.elapsed() < timeouts.deadline {
+                        continue;
+                    }
+                }
+                Err(MdmError::Unknown { .. }) => {}
+                Ok(()) | Err(MdmError::Refused(_) | MdmError::NoLeader { .. }) => {
+                    if let Some(session) = ours {
+                        session.complete(request);
+                    }
+                }
+            }
+            return outcome;
+        }
+    }
+
+    /// A connection to a member other than the last one tried, for streams that any member serves.
+    pub fn any_member(&self) -> (Endpoint, Connection) {
+        let mut state = self.state();
+        let endpoint = state.next_member();
+        let connection = state.connection(&endpoint, None, self.history_position(), self.tls());
+        (endpoint, connection)
+    }
+
+    /// Reports an error from an [`any_member`](Self::any_member) connection, so that a rolled-back MDM is logged once.
+    pub(crate) fn report_refusal(&self, endpoint: &Endpoint, error: &Status) {
+        self.shared.history.log_refusal(endpoint, error);
+    }
+
+    fn history_position(&self) -> Option<(HistoryPosition, Arc<str>)> {
+        Some((self.shared.history.newest()?, Arc::clone(&self.shared.name)))
+    }
+
+    /// Returns a connection to the last known leader, else to the next member. Report a wrong guess with
+    /// [`Self::report_not_leader`].
+    pub fn leader_guess(&self) -> (Endpoint, Connection) {
+        self.leader_guess_within(None)
+    }
+
+    fn leader_guess_within(&self, timeout: Option<Duration>) -> (Endpoint, Connection) {
+        let mut state = self.state();
+        let endpoint = match &state.leader {
+            Some(leader) => leader.clone(),
+            None => state.next_member(),
+        };
+        let connection = state.connection(&endpoint, timeout, self.history_position(), self.tls());
+        (endpoint, connection)
+    }
+
+    /// Records that `endpoint` failed or is not the leader, and follows any leader hint in `error`.
+    pub fn report_not_leader(&self, endpoint: &Endpoint, error: &Status) {
+        self.shared.history.log_refusal(endpoint, error);
+        let hinted = status::leader_hint(error).and_then(|hint| hint.address?.parse().ok());
+        let mut state = self.state();
+        match hinted {
+            Some(leader) if leader != *endpoint => state.leader = Some(leader),
+            _ if state.leader.as_ref() == Some(endpoint) => state.leader = None,
+            _ => {}
+        }
+    }
+
+    async fn begin_request(&self, timeouts: CallTimeouts) -> Result<RequestId, MdmError> {
+        let mut session = self.shared.session.lock().await;
+        let abandoned = self.state().abandoned.take();
+        if abandoned.is_some() && session.as_ref().map(Session::client) == abandoned {
+            *session = None;
+        }
+        let open = match session.as_mut() {
+            Some(open) => open,
+            None => {
+                let opened = self
+                    .read(timeouts, |connection| {
+                        let request = OpenClientRequest { name: self.shared.name.to_string() };
+                        async move { SessionsClient::new(connection).open_client(request).await }
+                    })
+                    .await?;
+                session.insert(Session::new(ClientId(opened.client_id)))
+            }
+        };
+        Ok(open.begin())
+    }
+
+    async fn retry_loop(&self, timeouts: CallTimeouts, kind: CallKind, call: &Attempt<'_>) -> Result<(), MdmError> {
+        let started = Instant::now();
+        let mut pause = INITIAL_BACKOFF;
+        let mut ambiguous = false;
+        let mut last = None;
+        let mut silent = 0_u32;
+        let mut asked = Vec::new();
+        let mut leaderless = false;
+        for attempt in 1_usize.. {
+            let left = timeouts.deadline.saturating_sub(started.elapsed());
+            if left.is_zero() {
+                break;
+            }
+            // Extend a read's timeout after each expiry: listing half a million volumes could otherwise never finish.
+            let longer = match kind {
+                CallKind::Read => 1 << silent,
+                CallKind::Write => 1,
+            };
+            let within = (timeouts.attempt * longer).min(left);
+            let (endpoint, connection) = self.leader_guess_within(Some(within));
+            let answer = match tokio::time::timeout(within, call(connection)).await {
+                Ok(answer) => answer,
+                Err(_) => Err(Status::deadline_exceeded(format!("{endpoint} did not answer"))),
+            };
+            let error = match answer {
+                Ok(()) => {
+                    self.state().leader = Some(endpoint);
+                    return Ok(());
+                }
+                Err(error) => error,
+            };
+            // The channel and the MDM enforce the same timeout, and report "cancelled" if their timer fires first.
+            if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
+                silent = (silent + 1).min(MAX_TIMEOUT_DOUBLINGS);
+            }
+            let verdict = classify(&error, INITIAL_BACKOFF);
+            // Once an earlier attempt may have been executed, "session expired" no longer means "not executed".
+            let expired_after_ambiguous = ambiguous && status::reason(&error) == Some(Reason::SessionExpired);
+            match verdict {
+                FailureKind::Final if !expired_after_ambiguous => return Err(MdmError::Refused(Box::new(error))),
+                FailureKind::Final => {
+                    return Err(MdmError::Unknown { waited: started.elapsed(), last: Box::new(error) });
+                }
+                FailureKind::NotExecuted => {}
+                FailureKind::Ambiguous => ambiguous = true,
+                FailureKind::Overloaded(asked) => {
+                    // Retry the known leader; otherwise move on to another member.
+                    self.handle_overload(&endpoint);
+                    last = Some(Box::new(error));
+                    // Wait at least the requested time, with jitter.
+                    let jittered = asked.mul_f64(rand::rng().random_range(1.0..2.0));
+                    tokio::time::sleep(jittered.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
+                    continue;
+                }
+            }
+            let hinted = status::leader_hint(&error).is_some_and(|hint| hint.address.is_some());
+            if status::reason(&error) == Some(Reason::NotLeader) {
+                leaderless = !hinted;
+            }
+            self.report_not_leader(&endpoint, &error);
+            asked = union(asked, &[endpoint]);
+            last = Some(Box::new(error));
+            // Follow a leader hint immediately; after a full round without one, back off to allow an election.
+            if !hinted && attempt.is_multiple_of(self.members().len().max(1)) {
+                self.add_configured_members();
+                let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
+                tokio::time::sleep(jittered.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
+                pause = (pause * 2).min(MAX_BACKOFF);
+            }
+        }
+        let waited = started.elapsed();
+        // An MDM that knows of no leader outweighs another one's certificate, and a write that may have arrived stays unknown.
+        let may_blame_certificate = !leaderless && (kind == CallKind::Read || !ambiguous);
+        if let Some(problem) = self.tls().certificate_problem(&asked).filter(|_| may_blame_certificate) {
+            let mut last = Box::new(Status::unavailable("the TLS handshake failed"));
+            last.set_source(Arc::new(problem));
+            return Err(MdmError::NoLeader { members: self.member_list(), waited, last: Some(last) });
+        }
+        match last {
+            Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
+            // The leader was reachable but overloaded.
+            Some(last) if status::reason(&last) == Some(Reason::Overloaded) => Err(MdmError::Refused(last)),
+            last => Err(MdmError::NoLeader { members: self.member_list(), waited, last }),
+        }
+    }
+
+    /// Handles an overload reply: keeps the cached leader only if it is `endpoint`.
+    fn handle_overload(&self, endpoint: &Endpoint) {
+        let mut state = self.state();
+        if state.leader.as_ref() != Some(endpoint) {
+            state.leader = None;
+        }
+    }
+
+    /// Adds the configured members back after a round in which all members failed.
+    fn add_configured_members(&self) {
+        let mut state = self.state();
+        let known = std::mem::take(&mut state.members);
+        state.members = union(known, &self.shared.configured);
+    }
+
+    fn member_list(&self) -> String {
+        self.state().members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    }
+
+    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+        self.shared.state.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+/// Loads the member list persisted by an earlier run.
+fn load_members(members_file: &Path) -> Vec<Endpoint> {
+    let bytes = durable_file::read_if_exists(members_file).ok().flatten().unwrap_or_default();
+    String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()
+}
+
+fn union(mut members: Vec<Endpoint>, more: &[Endpoint]) -> Vec<Endpoint> {
+    for endpoint in more {
+        if !members.contains(endpoint) {
+            members.push(endpoint.clone());
+        }
+    }
+    members
+}
+
+impl State {
+    /// The member after the last one asked.
+    fn next_member(&mut self) -> Endpoint {
+        self.next_index = self.next_index.wrapping_add(1);
+        self.members[self.next_index % self.members.len()].clone()
+    }
+
+    fn connection(
+        &mut self,
+        endpoint: &Endpoint,
+        timeout: Option<Duration>,
+        followed: Option<(HistoryPosition, Arc<str>)>,
+        tls: &TlsContext,
+    ) -> Connection {
+        let channel = self
+            .channels
+            .entry(endpoint.clone())
+            .or_insert_with(|| endpoint.channel_to(ExpectedPeer::role(ProcessRole::Mdm), tls))
+            .clone();
+        let token = self.token.clone();
+        let name = CallMetadata { cluster: self.cluster, generation: self.generation, timeout, followed, token };
+        InterceptedService::new(InstrumentedChannel::new(SecretGuard::new(channel, endpoint, tls)), name)
+    }
+}
+
+#[cfg(test)]
+mod tests;

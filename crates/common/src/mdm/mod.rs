@@ -1,0 +1,18 @@
+//! A client that finds the MDM leader and follows it.
+//!
+//! [`MdmClient::read`] is for calls that change nothing: any failure is retried elsewhere until the deadline.
+//! [`MdmClient::write`] is for calls that do: each gets one [`RequestId`], the same on every retry, so that the MDM
+//! executes it once however often it arrives (S17).
+
+mod call_metadata;
+mod client;
+mod error;
+mod retry_policy;
+mod rollback_detection;
+mod secret_guard;
+mod session;
+
+pub use call_metadata::Connection;
+pub use client::{CallTimeouts, MdmClient};
+pub use error::MdmError;
+pub use pflex_proto::pb::RequestId;

@@ -1,0 +1,36 @@
+//! Every socket of every component is opened here, so that certificates, limits and fault injection have one place.
+//!
+//! Whatever listens or connects is given a [`TlsContext`]. Traffic between hosts uses TLS once that has certificates.
+//!
+//! The modules depend one way: addresses, peers and certificate checks know nothing of [`tls_context`], and listeners,
+//! channels and [`data_connection`] connections are built on it.
+
+mod accept;
+mod advertised_address;
+mod certificate_problem;
+mod certificate_verifier;
+mod connection_slots;
+pub mod data_connection;
+mod endpoint;
+mod grpc_channel;
+mod http_get;
+mod integrity_cipher_suite;
+mod listen;
+mod peer;
+mod plaintext_connections;
+#[cfg(test)]
+mod tests;
+pub mod tls_context;
+
+pub use accept::{AcceptedConnection, ConnectionLimits, Https, Incoming};
+pub use advertised_address::{Port, PortConfig, resolve_ports};
+pub use certificate_problem::CertificateProblem;
+pub use certificate_verifier::ExpectedPeer;
+pub use connection_slots::{ConnectionSlot, ConnectionSlots};
+pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, server_name, set_data_socket_options};
+pub use grpc_channel::connect_lazy;
+pub use http_get::fetch_page;
+pub use listen::{ListenError, incoming, incoming_with_limits, listen};
+pub use peer::Peer;
+pub use plaintext_connections::PlaintextStream;
+pub use tls_context::TlsContext;

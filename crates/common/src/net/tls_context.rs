@@ -1,0 +1,407 @@
+//! [`TlsContext`]: the certificate, trusted CAs and TLS mode of one daemon, command or library client. Its listeners
+//! and channels consult it for each new connection. Contexts share nothing, so one process may belong to several
+//! clusters.
+//!
+//! A running cluster migrates to TLS in three steps that keep all processes compatible: all accept TLS, then all use
+//! it, then all require it. No step needs a restart; the last one closes existing plaintext connections.
+//! Connections within a host need no TLS: the kernel identifies their owner ([`Peer`]), and they cannot be
+//! overheard.
+//!
+//! [`trust`](super::certificate_verifier) verifies peers. The certificate and the CAs can both be replaced at run time.
+
+use std::{
+    fmt,
+    net::SocketAddr,
+    path::Path,
+    str::FromStr,
+    sync::{Arc, PoisonError, RwLock},
+};
+
+use pflex_proto::{auth::join_token::Fingerprint, ids::SdsId, pb};
+use rustls::{ClientConfig, ServerConfig, crypto::CryptoProvider, sign::CertifiedKey};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+
+use super::{
+    certificate_problem::{CertificateProblem, ProblemLog},
+    certificate_verifier::{ExpectedPeer, TrustStore},
+    endpoint::Endpoint,
+    peer::Peer,
+    plaintext_connections::{PlaintextStream, Registration, Registry, Traffic},
+};
+use crate::{
+    certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
+    clock::wall_ms,
+    tls::{self, TlsError},
+};
+
+/// The stage of a TLS migration.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum TlsMode {
+    /// Ports accept TLS and plaintext; outgoing connections are plaintext, since peers may not support TLS yet.
+    Accept,
+    /// Ports accept both; connections to other hosts use TLS.
+    Use,
+    /// Ports reject plaintext from other hosts.
+    Require,
+}
+
+impl TlsMode {
+    /// Returns the spelling used in configuration files.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Accept => "accept",
+            Self::Use => "use",
+            Self::Require => "require",
+        }
+    }
+}
+
+/// Protobuf conversions; `None` stands for a process without certificates.
+impl TlsMode {
+    /// Converts from the protobuf value.
+    pub const fn from_message(encryption: pb::Encryption) -> Option<Self> {
+        match encryption {
+            pb::Encryption::None => None,
+            pb::Encryption::Accept => Some(Self::Accept),
+            pb::Encryption::Use => Some(Self::Use),
+            pb::Encryption::Require => Some(Self::Require),
+        }
+    }
+
+    /// Converts to the protobuf value.
+    pub const fn to_message(encryption: Option<Self>) -> pb::Encryption {
+        match encryption {
+            None => pb::Encryption::None,
+            Some(Self::Accept) => pb::Encryption::Accept,
+            Some(Self::Use) => pb::Encryption::Use,
+            Some(Self::Require) => pb::Encryption::Require,
+        }
+    }
+}
+
+impl FromStr for TlsMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "accept" => Ok(Self::Accept),
+            "use" => Ok(Self::Use),
+            "require" => Ok(Self::Require),
+            other => Err(format!("unknown TLS mode `{other}`; expected one of accept, use, require")),
+        }
+    }
+}
+
+/// Whether blocks are encrypted on their way between hosts.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum DataPlaneMode {
+    /// TLS if the process has a certificate from the built-in CA, which builds without data-plane TLS never have.
+    #[default]
+    Auto,
+    /// TLS, with externally issued certificates too.
+    Tls,
+    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see the module `integrity`. Peers without that
+    /// suite get full TLS.
+    Integrity,
+    /// No TLS. Each request is still signed.
+    Plain,
+}
+
+impl FromStr for DataPlaneMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            "tls" => Ok(Self::Tls),
+            "integrity" => Ok(Self::Integrity),
+            "plain" => Ok(Self::Plain),
+            other => Err(format!("unknown data-plane mode `{other}`; expected one of auto, tls, integrity, plain")),
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Identity {
+    encryption: TlsMode,
+    trust: Arc<TrustStore>,
+    /// `None` for a process that does not listen, such as the CLI.
+    acceptor: Option<TlsAcceptor>,
+    /// Uses TLS inside the host, too.
+    uses_tls_locally: bool,
+    /// Where the process's own certificate is; `None` for a process that does not listen.
+    dir: Option<Arc<Path>>,
+}
+
+/// When outgoing gRPC connections present the certificate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ClientAuth {
+    /// Whenever the TLS mode and the address call for TLS.
+    ByMode,
+    Always,
+    Never,
+}
+
+struct Shared {
+    data_plane: DataPlaneMode,
+    trusts_loopback: bool,
+    /// `None` without certificates. Read when a connection opens, never for IO.
+    identity: RwLock<Option<Identity>>,
+    plaintext: Registry,
+    problems: ProblemLog,
+}
+
+/// The TLS state of one daemon, command or library client. Cheap to clone; a change through one clone applies to all.
+///
+/// It has no `Default`, so that no listener or connection ends up without TLS by omission.
+#[derive(Clone)]
+pub struct TlsContext {
+    shared: Arc<Shared>,
+    client_auth: ClientAuth,
+}
+
+impl fmt::Debug for TlsContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsContext").field("encryption", &self.mode()).finish_non_exhaustive()
+    }
+}
+
+impl TlsContext {
+    /// Creates a context without certificates. With `trusts_loopback`, root and this process's user need no credentials
+    /// on loopback connections.
+    pub fn new(data_plane: DataPlaneMode, trusts_loopback: bool) -> Self {
+        let (identity, plaintext, problems) = Default::default();
+        let shared = Arc::new(Shared { data_plane, trusts_loopback, identity, plaintext, problems });
+        Self { shared, client_auth: ClientAuth::ByMode }
+    }
+
+    /// Creates a context with the default settings, which uses plaintext until it is given certificates.
+    pub fn plaintext() -> Self {
+        Self::new(DataPlaneMode::Auto, true)
+    }
+
+    /// Returns a clone whose channels present a certificate of the built-in CA even within the host. Otherwise the
+    /// server would see only the calling user, and some requests concern the certificate.
+    #[must_use]
+    pub fn presenting_certificate(&self) -> Self {
+        Self { client_auth: ClientAuth::Always, ..self.clone() }
+    }
+
+    /// Returns a clone whose channels use TLS without a client certificate: an expired one would fail the handshake.
+    #[must_use]
+    pub fn anonymous(&self) -> Self {
+        Self { client_auth: ClientAuth::Never, ..self.clone() }
+    }
+
+    /// Installs the certificate, key and CAs in `dir` (file names as in [`crate::tls`]). The certificate serves as both
+    /// client and server certificate. Call again to change the TLS mode at run time.
+    ///
+    /// # Errors
+    /// When a file is missing or invalid.
+    pub fn install(&self, dir: &Path, encryption: TlsMode) -> Result<(), TlsError> {
+        let trust = Arc::new(TrustStore::new(Some(tls::certified_key(dir)?), tls::load_cas(dir)?)?);
+        let acceptor = build_acceptor(&trust).map_err(|source| TlsError::KeyPair { dir: dir.to_owned(), source })?;
+        self.set(Identity {
+            encryption,
+            trust,
+            acceptor: Some(acceptor),
+            uses_tls_locally: false,
+            dir: Some(dir.into()),
+        });
+        Ok(())
+    }
+
+    /// Configures a client that trusts the CA in `dir`. It presents a certificate only if an MDM's key is readable
+    /// there, which identifies the cluster's owner on this host, who needs no password.
+    ///
+    /// # Errors
+    /// When the CA file is missing or invalid.
+    pub fn trust_ca(&self, dir: &Path) -> Result<(), TlsError> {
+        self.trust_ca_in_mode(dir, TlsMode::Require)
+    }
+
+    /// Like [`trust_ca`](Self::trust_ca), for a client-only process that keeps running through a TLS migration.
+    ///
+    /// # Errors
+    /// When the CA file is missing or invalid.
+    pub fn trust_ca_in_mode(&self, dir: &Path, encryption: TlsMode) -> Result<(), TlsError> {
+        let is_mdm = |key: &CertifiedKey| {
+            key.cert
+                .first()
+                .and_then(ProcessIdentity::from_certificate)
+                .is_some_and(|member| member.role == ProcessRole::Mdm)
+        };
+        // An expired certificate of a stopped MDM would fail every handshake, even for a user who is logged in.
+        let leaf = crate::input::text_file::read_pem(&dir.join(tls::SERVER_CERTIFICATE))
+            .ok()
+            .and_then(|chain| LeafCertificate::from_pem(&chain));
+        let is_valid = leaf.is_some_and(|leaf| leaf.is_valid_at(wall_ms()));
+        let key = tls::certified_key(dir).ok().filter(|key| is_valid && is_mdm(key));
+        let trust = Arc::new(TrustStore::new(key, tls::load_cas(dir)?)?);
+        self.set(Identity { encryption, trust, acceptor: None, uses_tls_locally: false, dir: None });
+        Ok(())
+    }
+
+    /// Trusts only the CA with this fingerprint, and uses TLS even within the host. For a process that is about to join
+    /// and knows nothing else about the cluster.
+    pub fn pin_ca(&self, ca: Fingerprint) {
+        let trust = Arc::new(TrustStore::pinned(ca));
+        self.set(Identity { encryption: TlsMode::Require, trust, acceptor: None, uses_tls_locally: true, dir: None });
+    }
+
+    /// Reloads the certificate, key and CAs from `dir`. Existing connections stay open.
+    ///
+    /// # Errors
+    /// When a file is missing or invalid; the previous ones then remain in use.
+    pub fn reload(&self, dir: &Path) -> Result<(), TlsError> {
+        let (key, roots) = (tls::certified_key(dir)?, tls::load_cas(dir)?);
+        if let Some(identity) = self.current() {
+            identity.trust.replace(Some(key), roots)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the certificates, so new connections are plaintext. Existing TLS connections stay open.
+    pub fn clear(&self) {
+        *self.shared.identity.write().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Returns the TLS mode, or `None` without certificates.
+    pub fn mode(&self) -> Option<TlsMode> {
+        self.current().map(|identity| identity.encryption)
+    }
+
+    /// Returns whether TLS is required with other hosts.
+    pub fn is_required(&self) -> bool {
+        self.mode() == Some(TlsMode::Require)
+    }
+
+    /// Returns whether root and this process's user need no credentials on loopback connections.
+    pub fn trusts_loopback(&self) -> bool {
+        self.shared.trusts_loopback
+    }
+
+    /// Returns the identity in the certificate; `None` without a certificate or with an externally issued one.
+    pub fn member(&self) -> Option<ProcessIdentity> {
+        self.current()?.trust.identity()
+    }
+
+    /// Returns the directory of the certificate that listeners present.
+    pub fn directory(&self) -> Option<Arc<Path>> {
+        self.current()?.dir
+    }
+
+    /// Returns the fingerprints of the CAs in the certificate chain. A peer that trusts any of them accepts it.
+    pub fn issuer_fingerprints(&self) -> Vec<Fingerprint> {
+        let key = self.current().and_then(|identity| identity.trust.certified_key());
+        key.iter().flat_map(|key| key.cert.iter().skip(1)).map(|certificate| Fingerprint::of(certificate)).collect()
+    }
+
+    /// Returns why the latest connection to one of `addresses` failed, if a certificate was the cause.
+    pub fn certificate_problem(&self, addresses: &[Endpoint]) -> Option<CertificateProblem> {
+        self.shared.problems.find(addresses)
+    }
+
+    /// Returns a client configuration that presents the certificate and accepts any SDS of the cluster; `None` without
+    /// a certificate, or before the TLS migration has reached `Use`.
+    pub fn sds_client_config(&self) -> Option<ClientConfig> {
+        self.data_client()?.client_config(ExpectedPeer::role(ProcessRole::Sds)).ok()
+    }
+
+    /// Like [`sds_client_config`](Self::sds_client_config), but accepts only the SDS with this id.
+    pub(super) fn data_client_config(&self, sds: SdsId, provider: Arc<CryptoProvider>) -> Option<ClientConfig> {
+        self.data_client()?.client_config_with(provider, ExpectedPeer::exactly(ProcessRole::Sds, sds.get().into())).ok()
+    }
+
+    /// Returns the data-plane server configuration, which requires a client certificate of the cluster; `None` without
+    /// a certificate. The caller sets ALPN, and must reject plaintext from other hosts if TLS is required.
+    pub(super) fn data_server_config(&self, provider: Arc<CryptoProvider>) -> Option<ServerConfig> {
+        let identity = self.current()?;
+        identity.trust.certified_key()?;
+        identity.trust.server_config_with(provider, true).ok()
+    }
+
+    /// Returns the TLS configuration for a new gRPC or HTTP connection to `address`, or `None` for plaintext.
+    pub(super) fn client_config_for(&self, address: &Endpoint, expected: ExpectedPeer) -> Option<ClientConfig> {
+        let identity = self.current()?;
+        if self.client_auth == ClientAuth::Never {
+            return Some(build_client_config(&Arc::new(identity.trust.without_certificate()), expected));
+        }
+        let uses_tls = identity.uses_tls_locally || (self.needs_tls(address) && identity.encryption >= TlsMode::Use);
+        let must_present = self.client_auth == ClientAuth::Always && identity.trust.identity().is_some();
+        (uses_tls || must_present).then(|| build_client_config(&identity.trust, expected))
+    }
+
+    pub(super) fn acceptor(&self) -> Option<TlsAcceptor> {
+        self.current()?.acceptor
+    }
+
+    pub(super) fn data_plane(&self) -> DataPlaneMode {
+        self.shared.data_plane
+    }
+
+    /// Returns whether data connections to and from other hosts should use TLS.
+    pub(super) fn secures_data(&self) -> bool {
+        match self.shared.data_plane {
+            DataPlaneMode::Auto => self.member().is_some(),
+            DataPlaneMode::Tls | DataPlaneMode::Integrity => true,
+            DataPlaneMode::Plain => false,
+        }
+    }
+
+    /// Returns whether the TLS mode applies to `address`. Without loopback trust, it applies to local addresses too.
+    pub(super) fn needs_tls(&self, address: &Endpoint) -> bool {
+        !address.is_local() || !self.trusts_loopback()
+    }
+
+    /// Returns the peer of an accepted connection.
+    pub(super) fn peer(&self, remote: SocketAddr, local: Option<SocketAddr>) -> Peer {
+        Peer::new(Some(remote), local).trusting_loopback(self.trusts_loopback())
+    }
+
+    pub(super) fn problems(&self) -> &ProblemLog {
+        &self.shared.problems
+    }
+
+    /// Wraps a plaintext connection, so that it closes once TLS is required.
+    pub(super) fn track_plaintext(&self, stream: TcpStream, traffic: Traffic) -> PlaintextStream<TcpStream> {
+        let registration = self.register_plaintext(stream.peer_addr().ok(), traffic);
+        PlaintextStream::new(stream, registration)
+    }
+
+    /// Registers a plaintext connection whose owner checks for the forced closure itself.
+    pub(super) fn register_plaintext(&self, remote: Option<SocketAddr>, traffic: Traffic) -> Option<Registration> {
+        self.shared.plaintext.register(remote, traffic, |traffic| self.forbids_plaintext(traffic))
+    }
+
+    fn forbids_plaintext(&self, traffic: Traffic) -> bool {
+        self.is_required() && (traffic == Traffic::Requests || self.secures_data())
+    }
+
+    fn data_client(&self) -> Option<Arc<TrustStore>> {
+        let identity = self.current().filter(|identity| identity.encryption >= TlsMode::Use)?;
+        identity.trust.certified_key().map(|_| identity.trust)
+    }
+
+    fn current(&self) -> Option<Identity> {
+        self.shared.identity.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, identity: Identity) {
+        *self.shared.identity.write().unwrap_or_else(PoisonError::into_inner) = Some(identity);
+        self.shared.plaintext.close(|traffic| self.forbids_plaintext(traffic));
+    }
+}
+
+fn build_acceptor(trust: &Arc<TrustStore>) -> Result<TlsAcceptor, rustls::Error> {
+    let mut server = trust.server_config(false)?;
+    // gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so a client that
+    // offers both (curl, Prometheus, a kubelet) must get that; gRPC clients offer h2 alone.
+    server.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
+    Ok(TlsAcceptor::from(Arc::new(server)))
+}
+
+fn build_client_config(trust: &Arc<TrustStore>, expected: ExpectedPeer) -> ClientConfig {
+    trust.client_config(expected).expect("the ring provider supports TLS 1.3")
+}

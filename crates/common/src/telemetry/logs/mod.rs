@@ -1,0 +1,133 @@
+//! Logging to stderr, and to a collector if one is configured. The log filter can be changed at run time.
+//!
+//! A line that belongs to a request carries its trace id. A call site that floods the log is rate-limited, and the
+//! suppressed lines are counted ([`rate_limit`]).
+
+mod filter_audit;
+mod filter_service;
+mod format;
+pub(super) mod otlp_bridge;
+mod rate_limit;
+
+use std::{io, sync::Arc, sync::OnceLock};
+
+use tracing_subscriber::{
+    EnvFilter, Layer, Registry, filter::LevelFilter, fmt, layer::SubscriberExt as _, reload,
+    util::SubscriberInitExt as _,
+};
+
+use super::{
+    export::{Queue, Record},
+    metrics::Table,
+};
+pub use filter_audit::Reporter;
+pub use filter_service::{ThisProcess, answer, service};
+use format::WithTrace;
+use rate_limit::RateLimit;
+
+/// The default log filter.
+const DEFAULT: &str = "info,openraft=warn";
+
+/// The logging subsystem's own metrics.
+pub(super) static TABLE: Table = rate_limit::TABLE;
+
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+
+/// Why the log filter cannot be read or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum FilterError {
+    /// The filter does not parse.
+    #[error("invalid log filter `{filter}`: {why}; write one like `debug` or `info,pflex_sds=debug`")]
+    Invalid {
+        /// The filter as given.
+        filter: String,
+        /// The parse error.
+        why: String,
+    },
+    /// This process uses a logger that pflex did not install.
+    #[error("the log filter of this process cannot be changed at run time")]
+    Fixed,
+}
+
+/// Installs the logger, unless the process already has one.
+pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
+    let (filter, refused) = from_environment();
+    let (filter, handle) = reload::Layer::new(filter);
+    let json = std::env::var("PFLEX_LOG_FORMAT").is_ok_and(|format| format == "json");
+    let lines = fmt::layer().with_writer(io::stderr).with_ansi(false);
+    let lines = if json {
+        lines.json().event_format(WithTrace::json(fmt::format().with_ansi(false).json())).boxed()
+    } else {
+        lines.event_format(WithTrace::text(fmt::format().with_ansi(false))).boxed()
+    };
+    let outputs = [lines].into_iter().chain(records.map(otlp_bridge::layer)).collect::<Vec<_>>();
+    if tracing_subscriber::registry().with(filter).with(RateLimit::default()).with(outputs).try_init().is_ok() {
+        drop(FILTER.set(handle));
+    }
+    if let Some(refused) = refused {
+        tracing::warn!("ignoring PFLEX_LOG: {refused}");
+    }
+}
+
+/// Returns the filter from `PFLEX_LOG`; if that is invalid, the default filter and the error.
+fn from_environment() -> (EnvFilter, Option<FilterError>) {
+    let asked = std::env::var("PFLEX_LOG").unwrap_or_default();
+    match parse(if asked.is_empty() { DEFAULT } else { &asked }) {
+        Ok(filter) => (filter, None),
+        Err(refused) => (EnvFilter::new(DEFAULT), Some(refused)),
+    }
+}
+
+fn parse(filter: &str) -> Result<EnvFilter, FilterError> {
+    let refused = |why: String| FilterError::Invalid { filter: filter.to_owned(), why };
+    for part in filter.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        // A bare word that is not a level would be taken as a module name, and would silence all other lines.
+        if !part.contains(['=', '[', ':', '_']) && part.parse::<LevelFilter>().is_err() {
+            return Err(refused(format!("`{part}` is not a log level (error, warn, info, debug, trace or off)")));
+        }
+    }
+    EnvFilter::try_new(filter).map_err(|error| refused(error.to_string()))
+}
+
+/// Returns the current log filter.
+///
+/// # Errors
+/// [`FilterError::Fixed`].
+pub fn filter() -> Result<String, FilterError> {
+    let handle = FILTER.get().ok_or(FilterError::Fixed)?;
+    handle.with_current(ToString::to_string).map_err(|_gone| FilterError::Fixed)
+}
+
+/// Installs a filter and returns its normalised text. An empty filter restores the startup filter.
+fn set_filter(filter: &str, requested_by: &str) -> Result<String, FilterError> {
+    let handle = FILTER.get().ok_or(FilterError::Fixed)?;
+    let parsed = if filter.is_empty() { from_environment().0 } else { parse(filter)? };
+    let said = parsed.to_string();
+    let announce = || tracing::warn!(filter = said, requested_by, "log filter changed");
+    // Log before the change if possible, because the new filter may be `off`.
+    let is_logging = tracing::enabled!(tracing::Level::WARN);
+    if is_logging {
+        announce();
+    }
+    handle.reload(parsed).map_err(|_gone| FilterError::Fixed)?;
+    if !is_logging {
+        announce();
+    }
+    Ok(said)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_that_is_no_level_is_refused_and_not_taken_for_a_module() {
+        for filter in ["debug", "WARN", DEFAULT, "info,pflex_sds=debug", "pflex_sds", "off"] {
+            assert!(parse(filter).is_ok(), "{filter}");
+        }
+        for filter in ["warning", "inof", "info, loud"] {
+            let refused = parse(filter).unwrap_err().to_string();
+            assert!(refused.contains("is not a log level (error, warn"), "{refused}");
+        }
+    }
+}

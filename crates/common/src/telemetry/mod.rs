@@ -1,0 +1,82 @@
+//! The telemetry of a process: [`metrics`], traces ([`trace`]) and logs ([`logs`]).
+//!
+//! There are two outputs. [`http_pages`] serves metrics and health over plain HTTP. If the environment names an OTLP
+//! collector, a dedicated thread sends it all three signals ([`export`]); otherwise nothing is buffered for export.
+//! Code that emits telemetry never waits for a consumer.
+
+mod export;
+pub mod http_pages;
+pub mod logs;
+pub mod metrics;
+mod process;
+mod resource;
+pub mod rpc;
+mod settings;
+pub mod trace;
+
+use std::time::Duration;
+
+use export::{Exporter, Exports};
+pub use resource::{CLUSTER, INSTANCE, set_attribute};
+use settings::Settings;
+
+/// How long the exporter may take to flush when a daemon exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The flush timeout for a CLI command, whose user is waiting.
+const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the instrument tables that every process has.
+pub fn tables() -> [metrics::Table; 4] {
+    [process::TABLE, rpc::TABLE, logs::TABLE, export::TABLE]
+}
+
+/// A guard that keeps telemetry export running. Dropping it flushes what is queued, with a timeout.
+#[derive(Debug)]
+#[must_use = "dropping the guard stops the telemetry export"]
+pub struct Telemetry {
+    exporter: Option<Exporter>,
+    flush_timeout: Duration,
+}
+
+/// Starts logging, process metrics, and the exports that the environment configures. `service` names the process, such
+/// as `pflex-sds`.
+///
+/// `PFLEX_LOG` is the log filter (default `info`), and `PFLEX_LOG_FORMAT=json` selects JSON lines.
+pub fn start(service: &str) -> Telemetry {
+    resource::init(service);
+    process::register();
+    let settings = Settings::from_environment();
+    let exports = Exports::new(&settings);
+    logs::start(exports.records.as_ref().map(|(_, queue)| queue.clone()));
+    for complaint in &settings.warnings {
+        tracing::warn!("telemetry: {complaint}");
+    }
+    Telemetry { exporter: export(&settings, exports), flush_timeout: FLUSH_TIMEOUT }
+}
+
+/// Starts telemetry for a CLI command, which has no log and is too short-lived for metrics: only its trace is exported.
+pub fn start_command(service: &str) -> Telemetry {
+    let settings = Settings { metrics: None, logs: None, ..Settings::from_environment() };
+    if !settings.has_no_collector() {
+        resource::init(service);
+    }
+    Telemetry { exporter: export(&settings, Exports::new(&settings)), flush_timeout: COMMAND_FLUSH_TIMEOUT }
+}
+
+fn export(settings: &Settings, exports: Exports) -> Option<Exporter> {
+    if settings.has_no_collector() {
+        return None;
+    }
+    if let Some((_, spans)) = &exports.spans {
+        trace::install(trace::Sink { spans: spans.clone(), sampler: settings.sampler, slow: settings.slow });
+    }
+    exports.start().map_err(|error| tracing::error!("telemetry export is disabled: {error}")).ok()
+}
+
+impl Drop for Telemetry {
+    fn drop(&mut self) {
+        if let Some(exporter) = self.exporter.take() {
+            exporter.shut_down(self.flush_timeout);
+        }
+    }
+}

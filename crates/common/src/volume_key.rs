@@ -1,0 +1,282 @@
+//! Client-held wrapping keys for the data keys of encrypted volumes. Servers never see them.
+//!
+//! A key file has one key of 64 hexadecimal digits on each line, and only its owner can read it. The first key wraps new volume
+//! keys; all of them unwrap. Each volume has a key of its own, which the cluster keeps in wrapped form: nonce (12 bytes), the key
+//! under AES-256-GCM, tag (16 bytes).
+
+use std::{
+    fmt, fs, io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use ring::{
+    aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    hmac,
+    rand::{SecureRandom as _, SystemRandom},
+};
+use zeroize::Zeroizing;
+
+use crate::input::text_file;
+
+/// Two keys of AES-256, as XTS takes them.
+pub const VOLUME_KEY_BYTES: usize = 64;
+/// Keys in one file. Every health report of a client carries their fingerprints.
+pub const MAX_KEYS: usize = 32;
+/// Part of the refusal of a client that has no key file.
+pub const NO_KEY: &str = "this client has no key";
+/// Part of the refusal of a client that lacks the right key.
+const WRONG_KEY: &str = "key was wrapped with another key";
+const CLIENT_KEY_BYTES: usize = 32;
+/// Associated data for domain separation: nothing else sealed with this key can pass as a volume key.
+const PURPOSE: &[u8] = b"pflex volume key 1";
+
+/// A volume's data key, zeroed on drop.
+pub type VolumeKey = Zeroizing<[u8; VOLUME_KEY_BYTES]>;
+
+/// Failure to load, generate or unwrap a key.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    /// The file cannot be read.
+    #[error("cannot read the volume key file {path}: {source}")]
+    File {
+        /// The key file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The file is accessible to users other than its owner.
+    #[error("{path} has mode {mode:o}, so others can read it; run `chmod 600 {path}`")]
+    Mode {
+        /// The key file.
+        path: PathBuf,
+        /// Its permissions.
+        mode: u32,
+    },
+    /// A line is not a valid key, or the file has no key.
+    #[error("{path}, line {line}: invalid key; a key has 64 hexadecimal digits, as from `openssl rand -hex 32`")]
+    Malformed {
+        /// The key file.
+        path: PathBuf,
+        /// The first wrong line, from 1.
+        line: usize,
+    },
+    /// It has more than [`MAX_KEYS`] keys.
+    #[error("{path} has more than {MAX_KEYS} keys; remove those that no volume uses")]
+    TooMany {
+        /// The key file.
+        path: PathBuf,
+    },
+    /// The volume key was wrapped with a different client key.
+    #[error("the volume's {WRONG_KEY}")]
+    WrongKey,
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed")]
+    Random,
+}
+
+/// Whether the text of an NBD refusal says that the client lacks the volume's key. Release 0.3.0 uses the same words.
+pub fn is_key_refusal(text: &str) -> bool {
+    text.contains(NO_KEY) || text.contains(WRONG_KEY)
+}
+
+/// The keys of a key file, in its order.
+#[derive(Debug, Default)]
+pub struct KeyRing(Vec<ClientKey>);
+
+impl KeyRing {
+    /// Reads a key file. Empty lines and comments from `#` on are skipped; at least one key must remain.
+    ///
+    /// # Errors
+    /// See [`KeyError`].
+    pub fn load(path: &Path) -> Result<Self, KeyError> {
+        let failed = |source| KeyError::File { path: path.to_owned(), source };
+        let text = text_file::read(path).map_err(failed)?;
+        let mode = fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777;
+        if mode & 0o077 != 0 {
+            return Err(KeyError::Mode { path: path.to_owned(), mode });
+        }
+        let malformed = |line| KeyError::Malformed { path: path.to_owned(), line };
+        let mut keys = Vec::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            // Files that were concatenated may have a byte order mark on any line.
+            let digits = line.split('#').next().unwrap_or_default().trim_start_matches('\u{feff}').trim();
+            if !digits.is_empty() {
+                keys.push(ClientKey::parse(digits).ok_or_else(|| malformed(number))?);
+            }
+        }
+        match keys.len() {
+            0 => Err(malformed(1)),
+            1..=MAX_KEYS => Ok(Self(keys)),
+            _ => Err(KeyError::TooMany { path: path.to_owned() }),
+        }
+    }
+
+    /// Adds the keys of another file behind these.
+    pub fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// The key that wraps new volume keys; none only in the default, empty ring.
+    pub fn first(&self) -> Option<&ClientKey> {
+        self.0.first()
+    }
+
+    /// The key of a volume, by whichever key wrapped it.
+    ///
+    /// # Errors
+    /// When none of these keys did.
+    pub fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, KeyError> {
+        self.0.iter().find_map(|key| key.unwrap(wrapped).ok()).ok_or(KeyError::WrongKey)
+    }
+
+    /// The [`ClientKey::fingerprint`] of each key.
+    pub fn fingerprints(&self) -> Vec<u64> {
+        self.0.iter().map(ClientKey::fingerprint).collect()
+    }
+}
+
+/// One wrapping key.
+pub struct ClientKey {
+    key: LessSafeKey,
+    fingerprint: u64,
+}
+
+impl fmt::Debug for ClientKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientKey { .. }")
+    }
+}
+
+impl ClientKey {
+    /// The first key of a key file.
+    ///
+    /// # Errors
+    /// See [`KeyError`].
+    pub fn load(path: &Path) -> Result<Self, KeyError> {
+        KeyRing::load(path).map(|mut ring| ring.0.swap_remove(0))
+    }
+
+    fn parse(digits: &str) -> Option<Self> {
+        if digits.len() != 2 * CLIENT_KEY_BYTES || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+            return None;
+        }
+        let mut key = Zeroizing::new([0; CLIENT_KEY_BYTES]);
+        for (byte, at) in key.iter_mut().zip((0..).step_by(2)) {
+            *byte = u8::from_str_radix(&digits[at..at + 2], 16).ok()?;
+        }
+        let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &*key), b"pflex key fingerprint 1");
+        let fingerprint = u64::from_be_bytes(*digest.as_ref().first_chunk()?);
+        Some(Self { key: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).ok()?), fingerprint })
+    }
+
+    /// Tells keys apart without revealing them.
+    pub const fn fingerprint(&self) -> u64 {
+        self.fingerprint
+    }
+
+    /// A new volume's key, wrapped for the cluster.
+    ///
+    /// # Errors
+    /// When the system has no random numbers.
+    pub fn new_volume_key(&self) -> Result<Vec<u8>, KeyError> {
+        let mut key = Zeroizing::new([0; VOLUME_KEY_BYTES]);
+        SystemRandom::new().fill(&mut *key).map_err(|_| KeyError::Random)?;
+        self.wrap(&key)
+    }
+
+    /// A volume's key, wrapped for the cluster.
+    ///
+    /// # Errors
+    /// When the system has no random numbers.
+    pub fn wrap(&self, key: &VolumeKey) -> Result<Vec<u8>, KeyError> {
+        let (mut key, mut nonce) = (Zeroizing::new(key.to_vec()), [0; NONCE_LEN]);
+        SystemRandom::new().fill(&mut nonce).map_err(|_| KeyError::Random)?;
+        let (nonce_of, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE));
+        let tag = self.key.seal_in_place_separate_tag(nonce_of, aad, &mut key).map_err(|_| KeyError::Random)?;
+        Ok([nonce.as_slice(), &key, tag.as_ref()].concat())
+    }
+
+    /// The key of a volume.
+    ///
+    /// # Errors
+    /// When it was wrapped with another key, or is damaged.
+    pub fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, KeyError> {
+        let (nonce, sealed) = wrapped.split_first_chunk::<NONCE_LEN>().ok_or(KeyError::WrongKey)?;
+        let mut sealed = Zeroizing::new(sealed.to_vec());
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let opened = self.key.open_in_place(nonce, Aad::from(PURPOSE), &mut sealed).map_err(|_| KeyError::WrongKey)?;
+        <[u8; VOLUME_KEY_BYTES]>::try_from(&*opened).map(Zeroizing::new).map_err(|_| KeyError::WrongKey)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(digit: char) -> ClientKey {
+        ClientKey::parse(&digit.to_string().repeat(64)).unwrap()
+    }
+
+    #[test]
+    fn only_the_key_that_wrapped_a_volumes_key_unwraps_it() {
+        let wrapped = key('a').new_volume_key().unwrap();
+        let volume = key('a').unwrap(&wrapped).unwrap();
+        assert_ne!(*volume, [0; VOLUME_KEY_BYTES]);
+        assert!(!wrapped.windows(16).any(|part| volume.windows(16).any(|other| part == other)));
+        assert_ne!(*key('a').unwrap(&key('a').new_volume_key().unwrap()).unwrap(), *volume, "each has its own");
+        assert!(matches!(key('b').unwrap(&wrapped), Err(KeyError::WrongKey)));
+        for at in 0..wrapped.len() {
+            let mut damaged = wrapped.clone();
+            damaged[at] ^= 1;
+            assert!(key('a').unwrap(&damaged).is_err(), "byte {at} changed unseen");
+            assert!(key('a').unwrap(&wrapped[..at]).is_err());
+        }
+    }
+
+    fn load(bytes: impl AsRef<[u8]>) -> Result<KeyRing, KeyError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), bytes).unwrap();
+        KeyRing::load(file.path())
+    }
+
+    #[test]
+    fn every_key_of_a_file_unwraps_and_the_first_one_wraps() {
+        let (a, b) = ("a".repeat(64), "b".repeat(64));
+        let ring = load(format!("# since March\n{b}\n\n{a} # retired\n")).unwrap();
+        assert_eq!(ring.fingerprints(), [key('b').fingerprint(), key('a').fingerprint()]);
+        assert_ne!(key('a').fingerprint(), key('b').fingerprint());
+        let old = key('a').new_volume_key().unwrap();
+        let new = ring.first().unwrap().wrap(&ring.unwrap(&old).unwrap()).unwrap();
+        assert_eq!(*key('b').unwrap(&new).unwrap(), *key('a').unwrap(&old).unwrap());
+        assert!(key('a').unwrap(&new).is_err());
+        assert!(is_key_refusal(&ring.unwrap(&key('c').new_volume_key().unwrap()).unwrap_err().to_string()));
+        assert!(matches!(load(format!("{a}\n{a}{b}\n")), Err(KeyError::Malformed { line: 2, .. })));
+        assert!(matches!(load(format!("{a}\n").repeat(MAX_KEYS + 1)), Err(KeyError::TooMany { .. })));
+    }
+
+    #[test]
+    fn a_key_file_is_read_as_editors_save_it() {
+        let (a, b) = ("A".repeat(64), "b".repeat(64));
+        let texts = [format!("{a}\n{b}"), format!("{a} \n\u{feff}{b}\n\n")];
+        let read = texts.iter().flat_map(|text| text_file::encodings(text)).map(|it| load(it).unwrap().fingerprints());
+        assert_eq!(read.collect::<Vec<_>>(), [[key('a').fingerprint(), key('b').fingerprint()]; 18]);
+    }
+
+    #[test]
+    fn a_file_that_others_can_read_or_that_is_no_key_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        let write = |text: &str, mode| {
+            fs::write(&path, text).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            ClientKey::load(&path)
+        };
+        assert!(matches!(ClientKey::load(&path), Err(KeyError::File { .. })));
+        assert!(write(&format!("{}\n", "0f".repeat(32)), 0o600).is_ok());
+        assert!(matches!(write(&"0f".repeat(32), 0o640), Err(KeyError::Mode { mode: 0o640, .. })));
+        for wrong in ["", "0f", &"0g".repeat(32), &"é".repeat(32)] {
+            assert!(matches!(write(wrong, 0o600), Err(KeyError::Malformed { .. })), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Checks that run before a RocksDB is opened, so that it recovers cleanly after a power loss and the loss of synced
+//! data is detected. They work on the database's files and do not use the library.
+//!
+//! A file system may journal the new size of a write-ahead log before its data. The unsynced tail is then zeros,
+//! garbage or stale content instead of missing. RocksDB may refuse such a log, skip the damage and apply later records,
+//! or loop forever. So each log is truncated at its first invalid write (`scan`) before RocksDB reads it, and
+//! point-in-time recovery continues from there.
+//!
+//! The sync mark ([`SyncMark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a refused
+//! database is left unchanged.
+
+mod scan;
+mod sync_mark;
+mod trial_copy;
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
+
+use crate::durable_file::DurableError;
+use rustix::{
+    fs::{FlockOperation, fcntl_lock, flock},
+    io::Errno,
+};
+use scan::{TailDamage, TornLog};
+pub use sync_mark::SyncMark;
+use trial_copy::TrialCopy;
+
+/// Why a database cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum WalError {
+    /// A file operation failed.
+    #[error("cannot {doing} {}", path.display())]
+    Io {
+        /// The operation that failed.
+        doing: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// Creating the sync mark failed.
+    #[error(transparent)]
+    Mark(#[from] DurableError),
+    /// Data is missing or unreadable in a way that a power loss cannot explain.
+    #[error("{} is damaged: {what}", path.display())]
+    Damaged {
+        /// The database.
+        path: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+}
+
+impl WalError {
+    fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        move |source| Self::Io { doing, path, source }
+    }
+
+    fn damaged(path: &Path, what: String) -> Self {
+        Self::Damaged { path: path.to_owned(), what }
+    }
+}
+
+/// Checks, without changing anything, that RocksDB would not loop forever on the database's logs or manifest.
+///
+/// # Errors
+/// When it would, or when the files cannot be read.
+pub fn check(database: &Path) -> Result<(), WalError> {
+    scan::check_manifest(database)?;
+    match scan::find_torn_logs(database)?.iter().find(|torn| torn.why == TailDamage::Endless) {
+        Some(torn) => Err(WalError::damaged(database, torn.to_string())),
+        None => Ok(()),
+    }
+}
+
+/// Truncates each write-ahead log at its first invalid write, for a database that tolerates losing any suffix of its
+/// writes. The database must not be open, because a log that is being written looks torn.
+///
+/// # Errors
+/// When its files cannot be read or written, or its manifest is damaged.
+pub fn truncate_torn(database: &Path) -> Result<(), WalError> {
+    scan::check_manifest(database)?;
+    scan::find_torn_logs(database)?.iter().try_for_each(truncate_log)
+}
+
+/// Truncates the torn write-ahead logs of a database with a [`SyncMark`], provided that no synced write is lost.
+/// `last_write` must open the given copy read-only and return its latest sequence number.
+///
+/// # Errors
+/// When synced data is missing. The database is then left unchanged.
+pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -> Result<u64, E>) -> Result<(), E> {
+    if !database.join("CURRENT").exists() {
+        return match sync_mark::read(database)? {
+            Some(_) => Err(WalError::damaged(database, "its files are missing".into()).into()),
+            None => Ok(()),
+        };
+    }
+    scan::check_manifest(database)?;
+    if scan::find_torn_logs(database)?.is_empty() {
+        return Ok(());
+    }
+    // If the database is in use, its active log only looks torn. Leave it; RocksDB's open reports the held lock.
+    let Some(_claim) = lock_database(database).map_err(WalError::io("lock", database))? else { return Ok(()) };
+    let torn = scan::find_torn_logs(database)?;
+    let Some(synced) = sync_mark::read(database)? else {
+        // The database predates sync marks. A short tail is just an interrupted write, but any other damage may have
+        // hit synced data.
+        return match torn.iter().find(|torn| torn.why != TailDamage::Short) {
+            Some(torn) => Err(WalError::damaged(database, torn.to_string()).into()),
+            None => Ok(()),
+        };
+    };
+    let copy = TrialCopy::create(database, &torn)?;
+    let found = last_write(copy.path())?;
+    drop(copy);
+    if found < synced {
+        let what = format!("{}; {}", torn[0], sync_mark::missing_writes_message(found, synced));
+        return Err(WalError::damaged(database, what).into());
+    }
+    Ok(torn.iter().try_for_each(truncate_log)?)
+}
+
+/// Takes both locks that a user of the database holds: the mark's `flock`, which also excludes this process, and
+/// RocksDB's own, which every build takes. Returns `None` if the database is in use.
+fn lock_database(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
+    let mark = File::open(database.join(sync_mark::NAME)).ok();
+    let taken = |taken: rustix::io::Result<()>| match taken {
+        Ok(()) => Ok(true),
+        Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),
+        Err(error) => Err(io::Error::from(error)),
+    };
+    // Check the mark first: if this process has the database open, closing `LOCK` here would release RocksDB's POSIX
+    // lock.
+    if let Some(mark) = &mark
+        && !taken(flock(mark, FlockOperation::NonBlockingLockExclusive))?
+    {
+        return Ok(None);
+    }
+    let lock = File::options().write(true).create(true).truncate(false).open(database.join("LOCK"))?;
+    Ok(taken(fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive))?.then_some([mark, Some(lock)]))
+}
+
+fn truncate_log(torn: &TornLog) -> Result<(), WalError> {
+    tracing::info!("{torn}; truncating it there, which drops no synced write");
+    let file = File::options().write(true).open(&torn.path).map_err(WalError::io("open", &torn.path))?;
+    file.set_len(torn.truncated_length()).and_then(|()| file.sync_all()).map_err(WalError::io("cut", &torn.path))
+}
+
+#[cfg(test)]
+mod tests;

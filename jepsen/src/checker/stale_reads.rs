@@ -1,0 +1,64 @@
+//! Finds stale reads and lost writes without a search. A read is stale if an acknowledged write began after the value
+//! read had taken effect, and completed before the read began.
+//!
+//! This catches most violations that [`super::linearizability`] catches, but it does not stop at the first one, and it names the
+//! write that proves each.
+
+use std::collections::HashMap;
+
+use super::{
+    finding::Finding,
+    operations::{Entry, Position, Register, Step},
+};
+use crate::history::Value;
+
+/// Maximum stale reads reported per block; more would only be noise.
+const MAX_FINDINGS: usize = 5;
+
+/// Finds stale reads. If the last read of the block is stale, also reports a lost write.
+pub(super) fn check(register: &Register) -> Vec<Finding> {
+    let block = register.block;
+    let (mut writes, mut reads): (Vec<&Entry>, Vec<&Entry>) =
+        register.entries.iter().partition(|entry| matches!(entry.step, Step::Write(_)));
+    let end_of: HashMap<Value, Position> =
+        writes.iter().map(|write| (value(write), effective_by(register, write))).collect();
+    writes.retain(|write| write.acknowledged);
+    writes.sort_by_key(|write| write.end);
+    // For each prefix of the writes by completion, the write that began last: the strongest witness.
+    let mut latest: Vec<&Entry> = Vec::new();
+    for write in &writes {
+        latest.push(latest.last().copied().filter(|last| last.start > write.start).unwrap_or(write));
+    }
+    reads.sort_by_key(|read| read.start);
+    let witness = |read: &Entry| {
+        let ended = writes.partition_point(|write| write.end < read.start);
+        let write = *latest[..ended].last()?;
+        // The initial value has no write, and precedes all writes.
+        let overwritten = end_of.get(&value(read)).is_none_or(|end| *end < write.start);
+        (overwritten && value(write) != value(read)).then_some(write)
+    };
+    let stale = reads.iter().filter_map(|read| witness(read).map(|write| (*read, write)));
+    let mut findings: Vec<_> = stale
+        .take(MAX_FINDINGS)
+        .map(|(read, write)| Finding::Stale { block, read: read.op, value: value(read), overwritten_by: write.op })
+        .collect();
+    if let Some(last) = reads.last()
+        && let Some(write) = witness(last)
+    {
+        findings.push(Finding::Lost { block, read: last.op, value: value(last), write: write.op });
+    }
+    findings
+}
+
+/// Returns when a write has certainly taken effect: at its completion, or that of an earlier read that saw it.
+fn effective_by(register: &Register, write: &Entry) -> Position {
+    let seen =
+        register.entries.iter().filter(|entry| entry.step == Step::Read(value(write))).map(|entry| entry.end).min();
+    seen.map_or(write.end, |seen| seen.min(write.end))
+}
+
+const fn value(entry: &Entry) -> Value {
+    match entry.step {
+        Step::Read(value) | Step::Write(value) => value,
+    }
+}

@@ -1,0 +1,311 @@
+//! Authenticates and authorizes each request, using the table in `pflex_proto::auth::roles`.
+//!
+//! An open cluster treats every caller as an administrator. A closed cluster authenticates a caller by a token in the
+//! request metadata, by a certificate from the cluster CA, or as the local user who runs this MDM. A token also applies
+//! in an open cluster: the caller is limited to the token's role.
+
+use pflex_common::{
+    certificate::{ProcessIdentity, ProcessRole},
+    net::Peer,
+};
+use pflex_proto::{
+    auth::{
+        bearer::{AUTHORIZATION, Bearer},
+        roles::{self, RequiredAccess, Role},
+    },
+    ids::MdmId,
+    pb::RequestId,
+    status::{self, Reason},
+};
+use tonic::{
+    Status,
+    codegen::http::{Extensions, HeaderMap},
+};
+
+use super::users::is_past;
+use crate::{
+    api::{Api, tls::join_and_renew::removed_message},
+    state::{
+        AuthenticatedCaller, BearerRejection, State,
+        model::{CredentialId, TokenHash, UserId},
+    },
+};
+
+tokio::task_local! {
+    /// The caller of the current request.
+    static CALLER: Caller;
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(crate) identity: CallerIdentity,
+    /// The caller's address, for the audit log.
+    pub(crate) address: String,
+}
+
+/// How a caller was authenticated.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum CallerIdentity {
+    /// Any caller of an open cluster; treated as an administrator.
+    OpenAccess,
+    /// Root or the user who runs this MDM, on this host; or a process with a CA-signed certificate that names no
+    /// component.
+    Host,
+    /// A cluster component identified by its certificate. It may call the methods meant for its kind.
+    Process {
+        /// The identity in the certificate.
+        member: ProcessIdentity,
+        /// The component's name in the audit log.
+        name: String,
+        /// The role granted in addition to the component's own methods.
+        role: Role,
+    },
+    /// Authenticated by a bearer token.
+    Bearer(AuthenticatedCaller),
+    /// Unauthenticated; may call only methods that need no authentication, such as login and join.
+    Unauthenticated,
+}
+
+impl Caller {
+    /// Returns the caller of the current request. Outside a request, the caller is this MDM itself.
+    pub(crate) fn current() -> Self {
+        CALLER
+            .try_with(Clone::clone)
+            .unwrap_or_else(|_| Self { identity: CallerIdentity::Host, address: String::new() })
+    }
+
+    /// Runs `request` with `self` as its caller.
+    pub(crate) async fn scope<T>(self, request: impl Future<Output = T>) -> T {
+        CALLER.scope(self, request).await
+    }
+
+    /// Returns the caller's role, or `None` if the caller is unauthenticated.
+    pub(crate) const fn role(&self) -> Option<Role> {
+        match &self.identity {
+            CallerIdentity::OpenAccess | CallerIdentity::Host => Some(Role::Admin),
+            CallerIdentity::Process { role, .. } => Some(*role),
+            CallerIdentity::Bearer(known) => Some(known.role),
+            CallerIdentity::Unauthenticated => None,
+        }
+    }
+
+    /// Returns whether the caller is the kind of component that `need` requires. Without an identity in a certificate
+    /// the kind is unknown, so a trusted host or any caller of an open cluster passes.
+    fn is_process(&self, need: RequiredAccess) -> bool {
+        match (&self.identity, need) {
+            (CallerIdentity::Bearer(_) | CallerIdentity::Unauthenticated, _) => false,
+            (CallerIdentity::Process { member, .. }, RequiredAccess::Server) => member.role == ProcessRole::Sds,
+            (CallerIdentity::Process { member, .. }, RequiredAccess::Client) => member.role == ProcessRole::Sdc,
+            (CallerIdentity::OpenAccess | CallerIdentity::Host | CallerIdentity::Process { .. }, _) => true,
+        }
+    }
+
+    /// Returns the logged-in user, or `None` if the caller is not authenticated as a user.
+    pub(crate) fn user(&self) -> Option<UserId> {
+        match &self.identity {
+            CallerIdentity::Bearer(known) => known.user,
+            CallerIdentity::OpenAccess
+            | CallerIdentity::Host
+            | CallerIdentity::Process { .. }
+            | CallerIdentity::Unauthenticated => None,
+        }
+    }
+
+    /// Returns the user who will own the logins and API keys that this caller creates. `None` means the cluster owner,
+    /// who has full rights, so a caller with neither a user nor the admin role is refused.
+    pub(crate) fn credential_owner(&self) -> Result<Option<UserId>, Status> {
+        match self.user() {
+            None if self.role() != Some(Role::Admin) => Err(status::status(
+                Reason::NotAllowed,
+                "a process certificate cannot create logins or API keys; log in as a user, or use the admin role",
+            )),
+            user => Ok(user),
+        }
+    }
+
+    /// Returns the credential of the caller's bearer token, if one was presented.
+    pub(crate) const fn credential(&self) -> Option<CredentialId> {
+        match &self.identity {
+            CallerIdentity::Bearer(known) => Some(known.credential),
+            _ => None,
+        }
+    }
+
+    /// Returns the caller's name for the audit log. `claimed` is the caller's unverified description of itself.
+    pub(crate) fn name(&self, claimed: String) -> String {
+        match &self.identity {
+            CallerIdentity::Bearer(known) if claimed.is_empty() => format!("{} from {}", known.name, self.address),
+            CallerIdentity::Bearer(known) => format!("{} from {} ({claimed})", known.name, self.address),
+            CallerIdentity::Process { name, .. } if claimed.is_empty() => format!("{name} from {}", self.address),
+            CallerIdentity::OpenAccess
+            | CallerIdentity::Host
+            | CallerIdentity::Process { .. }
+            | CallerIdentity::Unauthenticated => claimed,
+        }
+    }
+}
+
+impl Api {
+    /// Authenticates the caller and checks that it may call the method at `path`.
+    pub(in crate::api) fn admit(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Result<Caller, Status> {
+        // An unknown method passes here; its service rejects it with the standard gRPC error.
+        let need = roles::required_access(path).unwrap_or(RequiredAccess::Public);
+        let peer = extensions.get::<Peer>();
+        let address = format_peer_address(peer);
+        if peer.is_some_and(Peer::is_forbidden_plaintext) {
+            let what = "this cluster requires TLS from other hosts; join a process with a token from `pflex cluster \
+                 join-token create`, or for the command line set PFLEX_TLS to a directory with the CA certificate";
+            return Err(self.audit_denial(&address, status::status(Reason::NotAllowed, what)));
+        }
+        let identity = match headers.get(AUTHORIZATION) {
+            Some(value) => match self.authenticate_bearer(value.to_str().unwrap_or_default()) {
+                Ok(known) => CallerIdentity::Bearer(known),
+                // A caller with an expired token must still be able to log in again.
+                Err(_) if need == RequiredAccess::Public => CallerIdentity::Unauthenticated,
+                Err(refusal) => return Err(self.audit_denial(&address, refusal)),
+            },
+            // Even an open cluster does not automatically readmit an MDM that an administrator removed.
+            None if self.read_local(|state| !state.requires_authentication() && !was_removed(state, peer)) => {
+                CallerIdentity::OpenAccess
+            }
+            None => match peer.and_then(Peer::member) {
+                Some(member) => match self.identify_process(member, path) {
+                    Some(process) => process,
+                    // This MDM's state may lag, and the process may have only just joined.
+                    None if self.require_caught_up_leader().is_err() => return Err(self.not_leader()),
+                    None => CallerIdentity::Unauthenticated,
+                },
+                None if peer.is_some_and(Peer::is_cluster_process) => CallerIdentity::Host,
+                None => CallerIdentity::Unauthenticated,
+            },
+        };
+        let caller = Caller { identity, address };
+        match (need, caller.role()) {
+            (RequiredAccess::Public, _) => Ok(caller),
+            (RequiredAccess::Component | RequiredAccess::Server | RequiredAccess::Client, Some(_))
+                if caller.is_process(need) =>
+            {
+                Ok(caller)
+            }
+            (RequiredAccess::Role(needed), Some(role)) if role >= needed => Ok(caller),
+            // A retryable error, because a final one would stop the process, and a catalog may still restore its
+            // registration.
+            (_, None) if peer.and_then(Peer::member).is_some() && self.read_local(State::is_recovering) => {
+                let what = "the restored cluster does not know this certificate yet; it is waiting for its servers";
+                Err(status::status(Reason::Precondition, what))
+            }
+            (_, None) => {
+                let what = "authentication required: log in with `pflex login`, set PFLEX_TOKEN to an API key, or run \
+                     the command on an MDM's host as the user who runs that MDM";
+                let what = match peer.and_then(Peer::member) {
+                    Some(member) => format!("the certificate is revoked: {}", removed_message(member)),
+                    None => what.to_owned(),
+                };
+                Err(self.audit_denial(&caller.address, status::status(Reason::NotLoggedIn, what)))
+            }
+            (need, Some(role)) => {
+                let needed = match need {
+                    RequiredAccess::Role(needed) => format!("the {} role", needed.label()),
+                    RequiredAccess::Component | RequiredAccess::Public => "a cluster process".to_owned(),
+                    RequiredAccess::Server => "a server (SDS) of the cluster".to_owned(),
+                    RequiredAccess::Client => "a client (SDC) of the cluster".to_owned(),
+                };
+                let method = path.rsplit("pflex.v1.").next().unwrap_or_default().replace('/', ".");
+                let identity = caller.name(String::new());
+                let what = match &caller.identity {
+                    CallerIdentity::Process { name, .. } => {
+                        format!("{method} requires {needed}; the certificate belongs to {name}")
+                    }
+                    _ => format!("{method} requires {needed}; {identity} has the {} role", role.label()),
+                };
+                Err(self.audit_denial(&identity, status::status(Reason::NotAllowed, what)))
+            }
+        }
+    }
+
+    /// Resolves a certificate's identity to a component. Returns `None` if the component was removed, which revokes the
+    /// certificate.
+    fn identify_process(&self, member: &ProcessIdentity, path: &str) -> Option<CallerIdentity> {
+        // S19: a server that was added after the backup may only report its catalog.
+        let newer_server =
+            |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
+        let name = self.read_local(|state| state.part_name(member.role, member.id).or_else(|| newer_server(state)))?;
+        let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
+        let role = match member.role {
+            // An MDM that joined with a token has the admin role only for `AddNode` until it is a Raft member.
+            ProcessRole::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
+            ProcessRole::Mdm | ProcessRole::Sds | ProcessRole::Sdc | ProcessRole::Mgmt => Role::Monitor,
+        };
+        Some(CallerIdentity::Process { member: *member, name: format!("{} {name}", member.role), role })
+    }
+
+    fn authenticate_bearer(&self, header: &str) -> Result<AuthenticatedCaller, Status> {
+        let wrong = |what: &str| status::status(Reason::NotLoggedIn, what);
+        let bearer = Bearer::from_header(header).map_err(|error| wrong(&error.to_string()))?;
+        let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
+        match self.read_local(|state| state.authenticate(id, hash, now)) {
+            Ok(known) if !self.has_expired_by_wall_clock(&bearer) => Ok(known),
+            // Only the leader's wall clock decides expiry, because the leader dated the token.
+            Ok(_) if self.require_leader().is_err() => Err(self.not_leader()),
+            Ok(_) => Err(wrong(credential_error_text(BearerRejection::Expired))),
+            // This MDM's state may lag.
+            Err(BearerRejection::Unknown) if self.require_caught_up_leader().is_err() => Err(self.not_leader()),
+            Err(flaw) => Err(wrong(credential_error_text(flaw))),
+        }
+    }
+
+    /// Returns whether the token has expired by the wall clock. The caller must have verified its hash.
+    pub(in crate::api) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
+        is_past(self.read_local(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
+    }
+
+    /// Records, for the audit log, a connection that was refused before its first request.
+    pub(crate) fn audit_denied_connection(&self, peer: &Peer, why: &str) {
+        self.denied_requests().record(&format_peer_address(Some(peer)), why);
+    }
+
+    /// Records an authentication or authorization failure for the audit log, and returns `refusal` unchanged.
+    pub(in crate::api) fn audit_denial(&self, who: &str, refusal: Status) -> Status {
+        if matches!(status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
+            self.denied_requests().record(who, refusal.message());
+        }
+        refusal
+    }
+
+    /// Refuses a request in another user's session, which would be audited under that user's name.
+    pub(in crate::api) fn check_session_owner(&self, request: Option<RequestId>) -> Result<(), Status> {
+        let Some(id) = request.filter(|id| id.client_id != 0) else { return Ok(()) };
+        let caller = Caller::current();
+        match self.read_local(|state| state.session_user(id.client_id.into())) {
+            Some(user) if user != caller.user() => {
+                let what = format!("session {} belongs to another user", id.client_id);
+                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Whether the caller's certificate is of an MDM that was removed.
+fn was_removed(state: &State, peer: Option<&Peer>) -> bool {
+    let member = peer.and_then(Peer::member).filter(|member| member.role == ProcessRole::Mdm);
+    member.is_some_and(|member| state.is_removed_mdm(MdmId(member.id)))
+}
+
+fn format_peer_address(peer: Option<&Peer>) -> String {
+    peer.and_then(Peer::address).map_or_else(|| "nowhere".to_owned(), |address| address.to_string())
+}
+
+pub(crate) const fn credential_error_text(flaw: BearerRejection) -> &'static str {
+    match flaw {
+        BearerRejection::Unknown => "this token is unknown or was revoked; log in again",
+        BearerRejection::Expired => "this token has expired; log in again",
+        BearerRejection::Disabled => "the token's user is disabled",
+    }
+}

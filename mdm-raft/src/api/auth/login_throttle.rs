@@ -1,0 +1,118 @@
+//! Login throttling: the delay grows with each wrong password. Pure: the time is an argument.
+//!
+//! Failures are counted per address, and per user name against attempts from many addresses. The delay per name is
+//! short, so that an attacker cannot lock a user out.
+
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+/// The number of failures at which delays begin, so that a typo costs nothing.
+const FREE_ATTEMPTS: u32 = 4;
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY_BY_ADDRESS: Duration = Duration::from_secs(60);
+const MAX_DELAY_BY_NAME: Duration = Duration::from_secs(4);
+/// A failure count is reset after this long without a failure.
+const RESET_AFTER: Duration = Duration::from_secs(15 * 60);
+/// The maximum number of tracked names and addresses. The entry with the oldest last failure is evicted.
+const MAX_TRACKED: usize = 4_096;
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum Source {
+    Name(String),
+    Address(Option<IpAddr>),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Failures {
+    count: u32,
+    last: Instant,
+}
+
+/// Recent login failures, by name and by address.
+#[derive(Debug, Default)]
+pub(crate) struct LoginThrottle(HashMap<Source, Failures>);
+
+impl LoginThrottle {
+    /// Returns how long this login must still wait; zero if it may be tried now.
+    pub(crate) fn remaining_delay(&self, name: &str, address: Option<IpAddr>, now: Instant) -> Duration {
+        sources(name, address)
+            .into_iter()
+            .map(|(source, longest)| self.remaining_for(&source, longest, now))
+            .max()
+            .unwrap_or_default()
+    }
+
+    fn remaining_for(&self, source: &Source, longest: Duration, now: Instant) -> Duration {
+        let Some(wrong) = self.0.get(source) else { return Duration::ZERO };
+        let Some(paid) = wrong.count.checked_sub(FREE_ATTEMPTS) else { return Duration::ZERO };
+        let pause = INITIAL_DELAY.saturating_mul(1 << paid.min(16)).min(longest);
+        pause.saturating_sub(now.saturating_duration_since(wrong.last))
+    }
+
+    pub(crate) fn record_failure(&mut self, name: &str, address: Option<IpAddr>, now: Instant) {
+        self.0.retain(|_, wrong| now.saturating_duration_since(wrong.last) < RESET_AFTER);
+        for (source, _) in sources(name, address) {
+            if self.0.len() >= MAX_TRACKED && !self.0.contains_key(&source) {
+                let quietest = self.0.iter().min_by_key(|(_, wrong)| wrong.last).map(|(source, _)| source.clone());
+                quietest.map(|source| self.0.remove(&source));
+            }
+            let wrong = self.0.entry(source).or_insert(Failures { count: 0, last: now });
+            *wrong = Failures { count: wrong.count.saturating_add(1), last: now };
+        }
+    }
+
+    pub(crate) fn record_success(&mut self, name: &str, address: Option<IpAddr>) {
+        for (source, _) in sources(name, address) {
+            self.0.remove(&source);
+        }
+    }
+}
+
+fn sources(name: &str, address: Option<IpAddr>) -> [(Source, Duration); 2] {
+    let name = name.chars().take(64).collect();
+    [(Source::Address(address), MAX_DELAY_BY_ADDRESS), (Source::Name(name), MAX_DELAY_BY_NAME)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HERE: Option<IpAddr> = Some(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
+
+    #[test]
+    fn delay_grows_with_repeated_failures_but_not_for_a_typo() {
+        let (mut throttle, mut now) = (LoginThrottle::default(), Instant::now());
+        let mut waits = Vec::new();
+        for _ in 0..12 {
+            waits.push(throttle.remaining_delay("alice", HERE, now).as_secs());
+            throttle.record_failure("alice", HERE, now);
+        }
+        assert_eq!(waits, [0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
+        now += Duration::from_secs(59);
+        assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::from_secs(1));
+        assert_eq!(throttle.remaining_delay("bob", HERE, now), Duration::from_secs(1), "it is the address that waits");
+        assert_eq!(
+            throttle.remaining_delay("alice", None, now),
+            Duration::ZERO,
+            "the person is not shut out elsewhere"
+        );
+        throttle.record_success("alice", HERE);
+        assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::ZERO);
+    }
+
+    #[test]
+    fn made_up_names_do_not_fill_the_memory() {
+        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        for n in 0..MAX_TRACKED as u64 + 100 {
+            throttle.record_failure(&format!("user{n}"), HERE, now + Duration::from_millis(n));
+        }
+        assert!(throttle.0.len() <= MAX_TRACKED);
+        assert!(
+            !throttle.remaining_delay("alice", HERE, now + Duration::from_secs(5)).is_zero(),
+            "the address is still known"
+        );
+    }
+}

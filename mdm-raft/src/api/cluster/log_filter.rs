@@ -1,0 +1,164 @@
+//! Log filters: this member's own, those of other processes, and the events about their changes.
+//!
+//! Only MDMs know users and roles, so a member checks the caller's role and forwards the request under its own identity.
+//!
+//! A change is stored as an entry of `NoteRefusals` with a fixed prefix, and gets its own kind when events are listed. A new Raft
+//! command would be refused during a rolling upgrade and would prevent a downgrade afterwards, and these are the very times at
+//! which operators turn on debug logs.
+
+use std::time::Duration;
+
+use pflex_common::{
+    certificate::ProcessRole,
+    net::{Endpoint, ExpectedPeer},
+    registration::quoted,
+    telemetry::logs,
+};
+use pflex_proto::{
+    pb::{
+        self, ComponentKind, LogFilterReply, LogFilterRequest, ProcessLogFilterReply, ProcessLogFilterRequest,
+        ReportLogFilterReply, ReportLogFilterRequest, log_filters_server::LogFilters, process_client::ProcessClient,
+        process_server::Process,
+    },
+    status::{self, Reason},
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    api::{
+        Api,
+        auth::access_control::{Caller, CallerIdentity},
+        error,
+        tls::join_and_renew::part,
+    },
+    command::{Body, proto},
+};
+
+/// Shorter than the timeout of a client's second attempt, so that the client learns which process hangs.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The maximum length of a filter, and of a requester's name. Both fit into an event's text at four bytes per
+/// character.
+const MAX_CHARS: usize = 120;
+const EVENT_KIND: &str = "log.filter";
+/// What applying `NoteRefusals` puts before the text.
+const STORED_PREFIX: &str = "was refused: ";
+/// No real refusal begins with this.
+const CHANGE_PREFIX: &str = "log filter set to ";
+/// Separates the filter from the requester. [`shortened`] removes it from both.
+const SEPARATOR: char = '\t';
+
+#[tonic::async_trait]
+impl Process for Api {
+    async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
+        let LogFilterRequest { filter, requested_by } = request.into_inner();
+        let caller = Caller::current();
+        // An authenticated user must not act under another name.
+        let is_forwarded = !requested_by.is_empty() && !matches!(caller.identity, CallerIdentity::Bearer(_));
+        logs::answer(self.log_reporter(), filter, if is_forwarded { requested_by } else { name_of(&caller) })
+            .await
+            .map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl LogFilters for Api {
+    async fn show(&self, request: Request<ProcessLogFilterRequest>) -> Result<Response<ProcessLogFilterReply>, Status> {
+        let request = request.into_inner();
+        self.forward_log_filter(request.kind(), &request.name, None).await.map(Response::new)
+    }
+
+    async fn set(&self, request: Request<ProcessLogFilterRequest>) -> Result<Response<ProcessLogFilterReply>, Status> {
+        let request = request.into_inner();
+        self.forward_log_filter(request.kind(), &request.name, Some(request.filter.clone())).await.map(Response::new)
+    }
+
+    async fn report(&self, request: Request<ReportLogFilterRequest>) -> Result<Response<ReportLogFilterReply>, Status> {
+        let request = request.into_inner();
+        self.require_leader()?;
+        self.check_registration_identity(request.kind(), &request.name)?;
+        let object = self.read_local(|state| match part(request.kind())? {
+            ProcessRole::Mdm => Some(format!("mdm {}", shortened(&request.name))),
+            ProcessRole::Sds => Some(format!("sds {}", state.sds_registering_as(&request.name)?.name)),
+            ProcessRole::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
+            ProcessRole::Mgmt => None,
+        });
+        let who = object.ok_or_else(|| error::not_found("process", &quoted(&request.name)))?;
+        let what =
+            format!("{CHANGE_PREFIX}{}{SEPARATOR}{}", shortened(&request.filter), shortened(&request.requested_by));
+        let callers = vec![proto::RefusedCaller { who, what, times: 1 }];
+        self.propose(None, Body::NoteRefusals(proto::NoteRefusals { callers })).await?;
+        Ok(Response::new(ReportLogFilterReply {}))
+    }
+}
+
+impl Api {
+    async fn forward_log_filter(
+        &self,
+        kind: ComponentKind,
+        name: &str,
+        filter: Option<String>,
+    ) -> Result<ProcessLogFilterReply, Status> {
+        let unreachable = |why: String| Ok(ProcessLogFilterReply { filter: String::new(), unreachable: why });
+        let found = part(kind).and_then(|part| Some((part, self.log_filter_address(part, name)?)));
+        let Some((part, (id, address))) = found else {
+            return unreachable("it has not registered".to_owned());
+        };
+        let endpoint: Endpoint =
+            address.parse().map_err(|error| status::status(Reason::Internal, format!("{error}")))?;
+        let is_local = |address: &str| address.parse().is_ok_and(|endpoint: Endpoint| endpoint.is_local());
+        // From this MDM, a loopback address would reach a different process on the MDM's own host.
+        if endpoint.is_local() && !is_local(&self.addresses().api) {
+            return unreachable(format!("it listens on {endpoint}; run the command on its host"));
+        }
+        let request = LogFilterRequest { filter, requested_by: name_of(&Caller::current()) };
+        let mut client = ProcessClient::new(endpoint.channel_to(ExpectedPeer::exactly(part, id), self.group().tls()));
+        match tokio::time::timeout(FORWARD_TIMEOUT, client.log_filter(request)).await {
+            Ok(Ok(reply)) => {
+                Ok(ProcessLogFilterReply { filter: reply.into_inner().filter, unreachable: String::new() })
+            }
+            Ok(Err(error)) if status::reason(&error) == Some(Reason::Invalid) => {
+                Err(status::status(Reason::Invalid, error.message()))
+            }
+            Ok(Err(error)) => unreachable(format!("the MDM's request to {endpoint} failed: {}", error.message())),
+            Err(_) => unreachable(format!("the MDM got no answer from {endpoint}")),
+        }
+    }
+
+    /// Returns a process's id and the address at which it serves [`Process`].
+    fn log_filter_address(&self, part: ProcessRole, name: &str) -> Option<(u64, String)> {
+        match part {
+            ProcessRole::Mdm => {
+                let member = self.group().status().members.into_iter().find(|(id, _)| name == format!("mdm{id}"));
+                member.map(|(id, node)| (id.get(), node.api_address))
+            }
+            ProcessRole::Sds => self.read_local(|state| {
+                let sds = state.all_sds().find(|sds| sds.name == name)?;
+                Some((sds.id.get().into(), sds.registration.as_ref()?.addresses.control.clone()))
+            }),
+            ProcessRole::Sdc => self.read_local(|state| {
+                let sdc = state.all_sdcs().find(|sdc| sdc.name == name)?;
+                Some((sdc.id.get().into(), sdc.registration.as_ref()?.addresses.control.clone()))
+            }),
+            ProcessRole::Mgmt => None,
+        }
+    }
+}
+
+/// Gives a stored filter change its own kind and requester. Other events pass unchanged.
+pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
+    let text = event.what.strip_prefix(STORED_PREFIX).filter(|text| text.starts_with(CHANGE_PREFIX));
+    let Some((what, who)) = text.and_then(|text| text.split_once(SEPARATOR)) else { return event };
+    pb::Event { kind: EVENT_KIND.to_owned(), what: what.to_owned(), who: who.to_owned(), ..event }
+}
+
+fn name_of(caller: &Caller) -> String {
+    match caller.identity {
+        CallerIdentity::Bearer(_) | CallerIdentity::Process { .. } => caller.name(String::new()),
+        CallerIdentity::Host => format!("the cluster's owner from {}", caller.address),
+        CallerIdentity::OpenAccess | CallerIdentity::Unauthenticated => format!("a caller from {}", caller.address),
+    }
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(MAX_CHARS).collect()
+}

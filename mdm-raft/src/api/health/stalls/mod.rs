@@ -1,0 +1,124 @@
+//! Stall detection on the leader: finds maps, Raft logs, IO, jobs and MDM disks that are stuck although every process
+//! is alive.
+//!
+//! Once a second the leader samples heartbeats and health reports, and `detector` turns the samples into findings. They
+//! are soft state: `status`, `why` and the metrics show them, nothing acts on them, and a new leader restarts the
+//! timers.
+
+mod detector;
+mod jobs;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pflex_proto::pb;
+use tokio::time::MissedTickBehavior;
+
+use self::detector::{Detector, Sample};
+use crate::{
+    api::{Api, volume::encryption_keys},
+    liveness::Stall,
+    state::{
+        State,
+        model::{Component, Kind, Setting},
+    },
+};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Health reports older than this are ignored; failure detection reports the silent component.
+pub(crate) const REPORT_VALID: Duration = Duration::from_secs(25);
+/// The `pflex why` states that mean healthy.
+const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
+
+/// Runs until the member shuts down.
+pub(crate) async fn run(api: Api) {
+    let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Time is counted in ticks, so that a pause of this process does not count as another component's stall.
+    let (mut now, mut term, mut detector) = (Duration::ZERO, None, Detector::default());
+    while api.shutdown().run_until_cancelled(ticks.tick()).await.is_some() {
+        now += INTERVAL;
+        let leader = api.group().leader().get();
+        let leading = leader.is_leader.then_some(leader.term);
+        if std::mem::replace(&mut term, leading) != leading {
+            detector = Detector::default();
+        }
+        let mut stalls = Vec::new();
+        if leading.is_some() {
+            let group = api.group().status();
+            let voters = group.matched.iter().filter(|(id, _)| group.voters.iter().any(|voters| voters.contains(id)));
+            let members = voters.map(|(id, matched)| (*id, matched.map_or(0, |matched| matched.index))).collect();
+            stalls = api.read_local(|state| {
+                let sample = Sample { last_log: group.last_log.unwrap_or(0), members, ..api.sample(state) };
+                detector.observe(now, state, &sample)
+            });
+        }
+        log_changes(&api.reports().stalls(), &stalls);
+        api.reports().set_stalls(stalls);
+    }
+}
+
+impl Api {
+    /// Adds the findings to the cluster's health reasons. Omits the log lag of a member that is already listed.
+    pub(in crate::api) fn add_stalls(&self, reasons: &mut Vec<pb::Reason>) {
+        let mut stalls = self.findings();
+        stalls.retain(|stall| stall.kind != detector::LOG || !reasons.iter().any(|known| known.object == stall.object));
+        reasons.extend(stalls.into_iter().map(|stall| pb::Reason {
+            object: stall.object,
+            severity: if stall.is_critical { "critical" } else { "warning" }.to_owned(),
+            why: stall.why,
+        }));
+    }
+
+    /// Puts the findings that concern an object at the head of its explanation.
+    pub(in crate::api) fn explain_stalls(&self, explanation: &mut pb::Explanation) {
+        let object = explanation.object.as_str();
+        let concerns = |stall: &Stall| {
+            object == "cluster" || stall.object == object || stall.related.iter().any(|related| related == object)
+        };
+        let cause = |stall: Stall| {
+            let what = if stall.object == object { stall.why } else { format!("{}: {}", stall.object, stall.why) };
+            pb::Cause { what, ..pb::Cause::default() }
+        };
+        let causes: Vec<_> = self.findings().into_iter().filter(concerns).map(cause).collect();
+        if !causes.is_empty() && HEALTHY_STATES.contains(&explanation.state.as_str()) {
+            explanation.state = "degraded".to_owned();
+        }
+        explanation.causes.splice(0..0, causes);
+    }
+
+    fn findings(&self) -> Vec<Stall> {
+        let sampled = self.reports().stalls().into_iter().filter(|stall| stall.kind != encryption_keys::FINDING);
+        sampled.chain(self.missing_keys()).chain(self.failing_schedules()).collect()
+    }
+
+    fn sample(&self, state: &State) -> Sample {
+        // A server without a device has no data thread that could confirm a map.
+        let with_devices: BTreeSet<_> = state.all_devices().filter(|d| d.alive).map(|d| d.sds).collect();
+        let servers =
+            state.live_sds().filter(|(sds, _)| with_devices.contains(&sds.id)).filter_map(|(sds, process)| {
+                let applied = self.liveness().applied(sds.id, process)?;
+                Some((Component { kind: Kind::Sds, id: sds.id.get() }, applied.get()))
+            });
+        let reports = self.reports().conditions(REPORT_VALID);
+        let clients = reports.iter().filter_map(|(component, report)| Some((*component, report.map_revision?)));
+        Sample {
+            timeout: Duration::from_millis(state.settings().get(Setting::HealthStale)),
+            map_revision: self.feed().newest().get(),
+            maps: servers.chain(clients).collect(),
+            black_holes: self.liveness().streams_without_heartbeats(),
+            jobs: jobs::sample(self, state),
+            reports,
+            ..Sample::default()
+        }
+    }
+}
+
+fn log_changes(before: &[Stall], after: &[Stall]) {
+    let lacks = |all: &[Stall], one: &Stall| !all.iter().any(|it| (it.kind, &it.object) == (one.kind, &one.object));
+    for stall in after.iter().filter(|stall| lacks(before, stall)) {
+        tracing::warn!("{}: {}", stall.object, stall.why);
+    }
+    for stall in before.iter().filter(|stall| lacks(after, stall)) {
+        tracing::info!("{}: the {} warning has cleared", stall.object, stall.kind);
+    }
+}

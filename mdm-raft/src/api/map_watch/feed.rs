@@ -1,0 +1,331 @@
+//! The feed of cluster map updates on one MDM. Each update is encoded once, and recent ones are kept for watchers that
+//! reconnect.
+//!
+//! The ring is the only buffer. Watchers read from it at their own pace, and one that falls off its end must fetch the
+//! full map again. Its size in entries and bytes is fixed, regardless of the number and speed of watchers.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use pflex_common::shutdown::Shutdown;
+use pflex_proto::{
+    history_position::LeadershipMark,
+    ids::Revision,
+    pb::{HistoryPoint, MapUpdate, WatchReply, watch_reply::Event},
+    status,
+};
+use prost::Message as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast::error::RecvError, watch};
+use tonic::Status;
+
+use crate::{
+    api::convert,
+    raft::{RaftGroup, group::Committed},
+    state::{MapChange, MapEvent},
+    watch_channel::Watched,
+};
+
+/// The ring's capacity in updates. A reconnect takes seconds, in which a busy cluster produces a few hundred.
+const RING_CAPACITY: usize = 4_096;
+/// The ring's capacity in bytes. Losing a server with thousands of PGs produces an update of several hundred KiB.
+const RING_BYTES: usize = 64 << 20;
+/// The maximum number of watchers per MDM: four times the maximum of SDSs and SDCs, divided over three MDMs, plus a
+/// second stream for those that reconnect before their old stream is seen to be dead.
+const MAX_WATCHERS: usize = 16_384;
+/// The maximum number of full maps in flight. Each stream holds its own copy, of up to tens of MiB.
+const MAX_FULL_MAPS: usize = 16;
+/// The pause after draining the commit queue, so that a burst of commands does not cause one wake-up each.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// An encoded map update or full map, shared by all watchers.
+#[derive(Clone)]
+pub(super) struct Encoded {
+    pub(super) revision: Revision,
+    /// A complete `WatchReply`. Encoded updates can be concatenated into one message.
+    pub(super) bytes: Bytes,
+}
+
+/// The cluster map updates that this MDM has applied. Clones share the feed.
+#[derive(Clone)]
+pub struct MapFeed(Arc<Feed>);
+
+struct Feed {
+    ring: Mutex<Ring>,
+    /// Incremented whenever the ring changes.
+    changes: watch::Sender<u64>,
+    /// The revision of the newest volume tree change, which IO or a snapshot may be waiting for.
+    urgent: watch::Sender<Revision>,
+    /// The cached full map, valid while the ring holds all later updates.
+    full: tokio::sync::Mutex<Option<Encoded>>,
+    watcher_slots: Arc<Semaphore>,
+    full_map_permits: Semaphore,
+}
+
+/// The most recent updates, without gaps.
+struct Ring {
+    /// Everything after this revision is in `updates`.
+    complete_after: Revision,
+    updates: VecDeque<Encoded>,
+    bytes: usize,
+}
+
+impl Ring {
+    const fn new(complete_after: Revision) -> Self {
+        Self { complete_after, updates: VecDeque::new(), bytes: 0 }
+    }
+
+    fn push(&mut self, update: Encoded) {
+        self.bytes += update.bytes.len();
+        self.updates.push_back(update);
+        // Keep the newest update even if it alone exceeds the limit: watchers still need it.
+        while self.updates.len() > RING_CAPACITY || (self.bytes > RING_BYTES && self.updates.len() > 1) {
+            let Some(oldest) = self.updates.pop_front() else { return };
+            self.bytes -= oldest.bytes.len();
+            self.complete_after = oldest.revision;
+        }
+    }
+
+    /// Returns updates after `revision`, up to `max_bytes` bytes but at least one if any exists. Returns `None` if some were
+    /// evicted.
+    fn after(&self, revision: Revision, max_bytes: usize) -> Option<Vec<Encoded>> {
+        if revision < self.complete_after {
+            return None;
+        }
+        let first = self.updates.partition_point(|update| update.revision <= revision);
+        let (mut bytes, mut taken) = (0_usize, Vec::new());
+        for update in self.updates.range(first..) {
+            bytes = bytes.saturating_add(update.bytes.len());
+            if bytes > max_bytes && !taken.is_empty() {
+                break;
+            }
+            taken.push(update.clone());
+        }
+        Some(taken)
+    }
+}
+
+impl MapFeed {
+    /// Starts a task that feeds the updates committed by `group` into the ring until `shutdown`.
+    pub fn start(group: RaftGroup, shutdown: Shutdown) -> Self {
+        // Subscribe before reading the revision, so that an update in between is seen twice rather than missed.
+        let mut committed = group.subscribe();
+        let (complete_after, ()) = group.read_stale(|_| ());
+        let feed = Self::starting_at(complete_after);
+        let task = feed.clone();
+        tokio::spawn(async move {
+            loop {
+                let next = tokio::select! {
+                    () = shutdown.cancelled() => return,
+                    next = committed.recv() => next,
+                };
+                match next {
+                    Ok(Committed::Changed { revision, events }) => {
+                        let (_, leadership) = group.read_stale(|state| state.leadership_at(revision));
+                        task.publish(revision, leadership.unwrap_or_default(), &events);
+                    }
+                    Ok(Committed::Replaced { revision }) => task.restart(revision),
+                    Err(RecvError::Lagged(_)) => task.restart(group.read_stale(|_| ()).0),
+                    Err(RecvError::Closed) => return,
+                }
+                if committed.is_empty() {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        });
+        feed
+    }
+
+    fn starting_at(complete_after: Revision) -> Self {
+        Self(Arc::new(Feed {
+            ring: Mutex::new(Ring::new(complete_after)),
+            changes: watch::Sender::new(0),
+            urgent: watch::Sender::default(),
+            full: tokio::sync::Mutex::default(),
+            watcher_slots: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            full_map_permits: Semaphore::new(MAX_FULL_MAPS),
+        }))
+    }
+
+    fn publish(&self, revision: Revision, leadership: LeadershipMark, events: &[MapEvent]) {
+        if events.is_empty() || revision <= self.newest_known() {
+            return;
+        }
+        if events.iter().any(|event| event.change == MapChange::CatalogAdopted) {
+            self.restart(revision);
+        } else {
+            self.push(convert::update(revision, events), leadership);
+        }
+    }
+
+    fn push(&self, update: MapUpdate, leadership: LeadershipMark) {
+        let revision = Revision(update.revision);
+        let reached = Some(HistoryPoint { revision: update.revision, leadership: leadership.0 });
+        let is_urgent = !update.trees.is_empty();
+        let bytes = WatchReply { event: None, updates: vec![update], reached }.encode_to_vec().into();
+        self.ring().push(Encoded { revision, bytes });
+        if is_urgent {
+            self.0.urgent.send_replace(revision);
+        }
+        self.0.changes.send_modify(|turn| *turn += 1);
+    }
+
+    /// Empties the ring. Watchers behind `revision` must fetch the full map again.
+    fn restart(&self, revision: Revision) {
+        *self.ring() = Ring::new(revision);
+        self.0.changes.send_modify(|turn| *turn += 1);
+    }
+
+    /// Returns updates after `revision`, oldest first: up to `max_bytes` bytes, but at least one if any exists.
+    ///
+    /// # Errors
+    ///
+    /// If some of them were evicted. The status names the oldest available revision.
+    pub(super) fn after(&self, revision: Revision, max_bytes: usize) -> Result<Vec<Encoded>, Status> {
+        let ring = self.ring();
+        ring.after(revision, max_bytes).ok_or_else(|| {
+            let oldest = ring.complete_after;
+            let what =
+                format!("the map updates after revision {revision} are no longer available (the oldest is {oldest})");
+            status::compacted(format!("{what}; watch again from revision 0"), oldest)
+        })
+    }
+
+    /// Returns a receiver that is notified of every update.
+    pub(in crate::api) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.0.changes.subscribe()
+    }
+
+    /// Waits for a volume tree change after `revision`. A snapshot barrier waits until the servers have that change
+    /// (L2), and so may IO (L15).
+    pub(super) async fn urgent_after(&self, revision: Revision) {
+        // The sender lives as long as this feed.
+        drop(Watched::from(self.0.urgent.subscribe()).wait_for(|urgent| *urgent > revision).await);
+    }
+
+    /// Returns the number of watchers on this MDM.
+    pub(super) fn watchers(&self) -> u32 {
+        u32::try_from(MAX_WATCHERS.saturating_sub(self.0.watcher_slots.available_permits())).unwrap_or(u32::MAX)
+    }
+
+    /// Reserves a watcher slot. Returns `None` at the limit.
+    pub(super) fn reserve_watcher_slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.watcher_slots).try_acquire_owned().ok()
+    }
+
+    /// Waits for a permit to send a full map.
+    pub(super) async fn acquire_full_map_permit(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+        self.0.full_map_permits.acquire().await.ok()
+    }
+
+    /// Returns a full map that the ring can continue from. Concurrent clients share one encoding.
+    pub(super) async fn full_map(&self, group: &RaftGroup) -> Encoded {
+        let mut kept = self.0.full.lock().await;
+        let good = |full: &Encoded| {
+            let ring = self.ring();
+            let since = ring.after(full.revision, usize::MAX)?;
+            // The updates since the cached map must not be larger than the map itself.
+            (since.iter().map(|update| update.bytes.len()).sum::<usize>() <= full.bytes.len()).then_some(())
+        };
+        if let Some(full) = kept.as_ref().filter(|full| good(full).is_some()) {
+            return full.clone();
+        }
+        let (revision, map) = group.read_stale(|state| convert::full_map(state, state.revision()));
+        let full = Encoded { revision, bytes: encode(Event::Full(map), None) };
+        *kept = Some(full.clone());
+        full
+    }
+
+    /// Returns the revision of the newest update in the ring, or 0 if the ring is empty.
+    pub(in crate::api) fn newest(&self) -> Revision {
+        self.ring().updates.back().map_or(Revision(0), |update| update.revision)
+    }
+
+    /// Returns the revision that the feed has reached. A watcher below it needs updates or a full map.
+    pub(super) fn newest_known(&self) -> Revision {
+        let ring = self.ring();
+        ring.updates.back().map_or(ring.complete_after, |update| update.revision)
+    }
+
+    fn ring(&self) -> MutexGuard<'_, Ring> {
+        self.0.ring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) fn encode(event: Event, reached: Option<HistoryPoint>) -> Bytes {
+    WatchReply { event: Some(event), updates: Vec::new(), reached }.encode_to_vec().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::status::Reason;
+
+    use super::*;
+
+    fn feed(revisions: impl IntoIterator<Item = u64>) -> MapFeed {
+        let feed = MapFeed::starting_at(Revision(10));
+        revisions
+            .into_iter()
+            .for_each(|revision| feed.push(MapUpdate { revision, ..Default::default() }, LeadershipMark(7)));
+        feed
+    }
+
+    const ANY: usize = usize::MAX;
+
+    fn held(feed: &MapFeed, after: u64, max_bytes: usize) -> Option<Vec<u64>> {
+        let updates = feed.after(Revision(after), max_bytes).ok()?;
+        Some(updates.into_iter().map(|update| update.revision.get()).collect())
+    }
+
+    #[test]
+    fn a_resuming_watcher_gets_the_later_updates() {
+        let feed = feed([12, 15, 16]);
+        assert_eq!(held(&feed, 10, ANY), Some(vec![12, 15, 16]));
+        assert_eq!(held(&feed, 12, 1), Some(vec![15]));
+        assert_eq!(held(&feed, 14, ANY), Some(vec![15, 16]));
+        assert_eq!(held(&feed, 16, ANY), Some(vec![]));
+        assert_eq!(feed.newest(), Revision(16));
+    }
+
+    #[test]
+    fn an_evicted_revision_is_reported_with_the_oldest_available() {
+        let end = 11 + u64::try_from(RING_CAPACITY).unwrap();
+        let feed = feed(11..=end);
+        let gone = feed.after(Revision(10), ANY).err().unwrap();
+        assert_eq!(status::reason(&gone), Some(Reason::Compacted));
+        assert_eq!(status::oldest_revision(&gone), Some(Revision(11)));
+        assert_eq!(held(&feed, 11, 1), Some(vec![12]));
+        feed.restart(Revision(end + 100));
+        let gone = feed.after(Revision(end), ANY).err().unwrap();
+        assert_eq!(status::oldest_revision(&gone), Some(Revision(end + 100)));
+    }
+
+    #[test]
+    fn a_bundle_is_bounded_and_is_one_message_with_all_of_its_updates() {
+        let feed = feed([12, 15, 16]);
+        let one = feed.after(Revision(10), 1).unwrap().remove(0).bytes.len();
+        assert_eq!(held(&feed, 10, 2 * one), Some(vec![12, 15]));
+        assert_eq!(held(&feed, 10, 2 * one - 1), Some(vec![12]));
+        let bundle: Vec<u8> =
+            feed.after(Revision(10), ANY).unwrap().iter().flat_map(|update| update.bytes.clone()).collect();
+        let WatchReply { event, updates, reached } = WatchReply::decode(bundle.as_slice()).unwrap();
+        assert_eq!(reached, Some(HistoryPoint { revision: 16, leadership: 7 }), "the last word counts");
+        assert_eq!(updates.iter().map(|update| update.revision).collect::<Vec<_>>(), [12, 15, 16]);
+        assert_eq!(event, None);
+    }
+
+    #[test]
+    fn the_ring_is_bounded_in_bytes() {
+        let mut ring = Ring::new(Revision(0));
+        for revision in 1..=10 {
+            ring.push(Encoded { revision: Revision(revision), bytes: vec![0; RING_BYTES / 4].into() });
+        }
+        assert!(ring.bytes <= RING_BYTES, "{}", ring.bytes);
+        assert_eq!((ring.updates.len(), ring.complete_after), (4, Revision(6)));
+        ring.push(Encoded { revision: Revision(11), bytes: vec![0; 2 * RING_BYTES].into() });
+        assert_eq!(ring.updates.len(), 1, "the newest is always there");
+    }
+}

@@ -1,0 +1,181 @@
+//! Detects that the MDMs were rolled back to older files, from callers that have seen newer history (S18).
+//!
+//! Each component sends the newest history point that it has seen with every call. If the leader lacks that point, it
+//! and enough members to elect it were started from older files. It refuses such callers, so that a cluster that forgot
+//! their data cannot change it, and reports the problem in its status while they keep calling.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use pflex_proto::{
+    history_position::{HistoryPosition, LeadershipMark},
+    status::{self, Reason},
+};
+use tonic::{Status, metadata::MetadataMap};
+
+use crate::{
+    api::Api,
+    state::{State, model::HistoryMatch},
+};
+
+/// The maximum number of tracked callers.
+const MAX_TRACKED: usize = 64;
+/// The maximum number of callers listed in the status.
+const MAX_LISTED: usize = 4;
+/// How long a refused caller is remembered. It retries within seconds unless it has found the right MDMs or exited.
+const RETENTION: Duration = Duration::from_secs(10);
+
+/// No other leader can have been elected if a majority has responded within this time.
+const MIN_ELECTION_TIME: Duration = Duration::from_millis(300);
+
+/// Whether this MDM's history contains the point that a caller has seen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HistoryCheck {
+    Present,
+    /// The point is definitely missing: this MDM's files are older than the cluster.
+    Missing,
+    /// Undecided; the caller should retry, here or at another MDM.
+    Undecided,
+}
+
+/// The callers recently refused because they have seen history that this MDM lacks.
+#[derive(Default)]
+pub(crate) struct RollbackDetector {
+    refused: Mutex<BTreeMap<String, (HistoryPosition, Instant)>>,
+    /// The newest point verified so far. Points up to it from the same leadership are accepted without locking the
+    /// state, which may be busy applying.
+    verified: Mutex<HistoryPosition>,
+}
+
+impl RollbackDetector {
+    fn refused(&self) -> MutexGuard<'_, BTreeMap<String, (HistoryPosition, Instant)>> {
+        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn verified(&self) -> MutexGuard<'_, HistoryPosition> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record_refusal(&self, who: &str, point: HistoryPosition, now: Instant) {
+        let mut refused = self.refused();
+        refused.retain(|_, (_, at)| now.duration_since(*at) < RETENTION);
+        if refused.len() < MAX_TRACKED && refused.insert(who.to_owned(), (point, now)).is_none() {
+            drop(refused);
+            tracing::error!(
+                caller = who,
+                revision = %point.revision,
+                "this MDM's files are older than the cluster: a caller has seen a revision that they lack"
+            );
+        }
+    }
+
+    /// Returns the recently refused callers and the history point of each.
+    fn recent_refusals(&self, now: Instant) -> Vec<(String, HistoryPosition)> {
+        let refused = self.refused();
+        let fresh = refused.iter().filter(|(_, (_, at))| now.duration_since(*at) < RETENTION);
+        fresh.map(|(who, (point, _))| (who.clone(), *point)).collect()
+    }
+}
+
+impl Api {
+    /// Refuses a caller that has seen history that this MDM lacks.
+    pub(crate) fn check_caller_history(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
+        let Some(point) = text(status::FOLLOWED).and_then(|text| text.parse::<HistoryPosition>().ok()) else {
+            return Ok(());
+        };
+        let who = || text(status::CALLER).unwrap_or("somebody").chars().take(80).collect::<String>();
+        if self.group().is_checking_rollback() && point.generation == self.group().generation() {
+            self.group().record_seen_revision(&who(), point.revision);
+        }
+        let detector = self.rollback_detector();
+        let known = *detector.verified();
+        let is_told = point.leadership != LeadershipMark::default();
+        if is_told
+            && (known.generation, known.leadership) == (point.generation, point.leadership)
+            && point.revision <= known.revision
+        {
+            return Ok(());
+        }
+        match self.check_history_point(&point) {
+            HistoryCheck::Present => {
+                if point.is_after(&known) {
+                    *detector.verified() = point;
+                }
+                return Ok(());
+            }
+            HistoryCheck::Undecided => return Err(self.not_leader()),
+            HistoryCheck::Missing => {}
+        }
+        let who = who();
+        detector.record_refusal(&who, point, Instant::now());
+        let what = format!(
+            "this MDM's files are older than the cluster: {who} has seen revision {}, which they lack (they \
+                 are at {}); stop the MDM and put the current files back, or continue from these with `pflex \
+                 cluster backup` and `pflex cluster restore`; if no files are left, use `pflex cluster restore \
+                 --from-servers`",
+            point.revision,
+            self.read_local(State::revision)
+        );
+        Err(status::status(Reason::OlderHistory, what))
+    }
+
+    fn check_history_point(&self, point: &HistoryPosition) -> HistoryCheck {
+        let (verdict, newest) = self.read_local(|state| (state.compare_history(point), state.newest_leadership()));
+        match verdict {
+            HistoryMatch::Contains => HistoryCheck::Present,
+            // The histories diverged: a different leadership wrote this revision here, so the caller's can never
+            // arrive.
+            HistoryMatch::Diverged => HistoryCheck::Missing,
+            HistoryMatch::Behind => {
+                let last_log = self.group().status().last_log;
+                if last_log.is_some_and(|last| point.revision.get() <= last) {
+                    // The log has an unapplied entry at that index. It is the caller's entry if the same leadership
+                    // wrote both. But a leadership that began before this process started may have continued elsewhere
+                    // while the files here were rolled back.
+                    let began_since = newest.is_some_and(|newest| {
+                        newest.mark == point.leadership && newest.from.get() > self.group().log_at_start()
+                    });
+                    return if began_since { HistoryCheck::Present } else { HistoryCheck::Undecided };
+                }
+                // A lagging member or a deposed leader may just not have the newest revisions yet. A leader with a
+                // current majority has every committed entry.
+                let is_leader =
+                    self.require_leader().is_ok() && self.group().since_quorum_contact() < MIN_ELECTION_TIME;
+                if is_leader { HistoryCheck::Missing } else { HistoryCheck::Undecided }
+            }
+        }
+    }
+
+    /// Returns a health reason if the MDMs' files are older than the history that others have seen.
+    pub(crate) fn missing_history(&self) -> Option<String> {
+        if let Some(committed) = self.group().missing_committed_index() {
+            return Some(format!(
+                "the files of MDM {} are older than the cluster, which reached log entry {committed}; start \
+                     the MDM that has the newer entries, or if it is gone for good, run `pflex cluster backup \
+                     --stale FILE` and `pflex cluster restore FILE`",
+                self.group().identity().node
+            ));
+        }
+        let lacking = self
+            .rollback_detector()
+            .recent_refusals(Instant::now())
+            .into_iter()
+            .filter(|(_, point)| self.check_history_point(point) == HistoryCheck::Missing);
+        let lacking: Vec<_> = lacking.collect();
+        let newest = lacking.iter().map(|(_, point)| point.revision).max()?;
+        let mut named = lacking.iter().take(MAX_LISTED).map(|(who, _)| who.as_str()).collect::<Vec<_>>().join(", ");
+        if lacking.len() > MAX_LISTED {
+            named = format!("{named} and {} more", lacking.len() - MAX_LISTED);
+        }
+        Some(format!(
+            "these MDMs' files are older than the cluster: they lack revision {newest}, seen by {named}; those \
+                 callers are refused and keep their data; stop these MDMs and put the current files back; if there \
+                 are no newer files, run `pflex cluster backup FILE` and `pflex cluster restore FILE`; if the MDMs \
+                 were initialised again, use `pflex cluster restore --from-servers`"
+        ))
+    }
+}

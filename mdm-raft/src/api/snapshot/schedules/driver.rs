@@ -1,0 +1,86 @@
+//! The task that runs the snapshot schedules while this member leads.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pflex_proto::status::{self, Reason};
+use tonic::Status;
+
+use crate::{
+    api::Api,
+    command::{Body, proto},
+    reconciler::snapshot::schedules::{Failure, Scheduler},
+    state::model::PolicyId,
+};
+
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Commands of one schedule before the next has its turn. A whole run needs four.
+const MAX_STEPS: usize = 8;
+
+/// Runs until the member shuts down.
+pub(in crate::api) async fn run(api: Api) {
+    let mut leader = api.group().leader();
+    let leaderships = async {
+        loop {
+            let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) else { return };
+            tokio::select! {
+                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
+                () = run_as_leader(&api) => {}
+            }
+            api.schedules().failures().clear();
+        }
+    };
+    api.shutdown().run_until_cancelled(leaderships).await;
+}
+
+async fn run_as_leader(api: &Api) {
+    let mut schedulers = BTreeMap::new();
+    loop {
+        // Decisions need everything that earlier leaders committed, and the command whose outcome was lost.
+        if api.group().read_barrier().await.is_ok() {
+            while round(api, &mut schedulers).await.is_ok() {
+                tokio::time::sleep(INTERVAL).await;
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Gives each schedule its turn. Fails if a command has no known outcome.
+async fn round(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
+    let ids: Vec<PolicyId> = api.read_local(|state| state.all_policies().map(|policy| policy.id).collect());
+    schedulers.retain(|id, _| ids.contains(id));
+    api.schedules().failures().retain(|id, _| ids.contains(id));
+    for id in ids {
+        let scheduler = schedulers.entry(id).or_default();
+        // The scheduler proposes no cut that would be refused, so the note that precedes a first cut must come from here.
+        let any_cut = Body::BeginCut(proto::BeginCut::default());
+        if let Some(note) = scheduler.is_late().then(|| api.unrecorded_layer_support(&any_cut)).flatten() {
+            api.propose(None, note).await?;
+        }
+        let _exclusive = api.schedules().lock().await;
+        for _ in 0..MAX_STEPS {
+            let clocks = api.clocks();
+            let body = api.read_local(|state| scheduler.step(state, state.policy(id)?, clocks));
+            publish(api, id, scheduler.failure());
+            let Some(body) = body else { break };
+            let Err(error) = api.propose(None, body).await else { continue };
+            match status::reason(&error) {
+                Some(Reason::Invalid | Reason::LimitReached | Reason::NoCapacity) => {
+                    scheduler.handle_rejection(error.message(), clocks);
+                }
+                // A user's command came first, and the next round sees it.
+                Some(Reason::NotFound | Reason::AlreadyExists | Reason::InUse | Reason::Precondition) => break,
+                _unknown => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn publish(api: &Api, id: PolicyId, failure: Option<&Failure>) {
+    let mut failures = api.schedules().failures();
+    match failure {
+        Some(failure) => failures.insert(id, failure.clone()),
+        None => failures.remove(&id),
+    };
+}

@@ -1,0 +1,202 @@
+//! Snapshot schedules in the API: changing and listing them, and reporting those that fail. `driver` runs them, and
+//! `reconciler::snapshot::schedules` decides.
+//!
+//! **Invariant:** whoever decides which snapshots a schedule deletes, or changes what that depends on (its retention, its ledger, the
+//! name of a snapshot), holds [`Schedules::lock`] until the command is applied.
+
+mod driver;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use pflex_common::clock::wall_ms;
+use pflex_proto::{
+    pb::{self, EntityKind},
+    status::{self, Reason},
+};
+use tonic::Status;
+
+pub(in crate::api) use self::driver::run;
+use crate::{
+    api::{Api, convert, dry_run, error},
+    command::{Body, proto},
+    liveness::Stall,
+    reconciler::snapshot::schedules::{
+        Clocks, FAILURE_PREFIX, Failure, RunHistory, next_in_ms, prepare_change, retention, run_history, time_zone,
+    },
+    state::{
+        State,
+        model::{Calendar, Policy, PolicyId, Volume},
+    },
+};
+
+/// Names in a preview: far below the 4 MiB that gRPC clients take.
+const MAX_PREVIEWED: usize = 1_000;
+
+/// What the services share with the driver.
+#[derive(Debug, Default)]
+pub(crate) struct Schedules {
+    lock: tokio::sync::Mutex<()>,
+    /// Empty unless this member leads. Taken after the state.
+    failures: Mutex<BTreeMap<PolicyId, Failure>>,
+}
+
+impl Schedules {
+    pub(in crate::api) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.lock.lock().await
+    }
+
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<PolicyId, Failure>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Api {
+    pub(in crate::api) async fn change_schedule(
+        &self,
+        request: pb::SetScheduleRequest,
+    ) -> Result<pb::Schedule, Status> {
+        let (set, clocks) = (set_policy(&request)?, self.clocks());
+        let _exclusive = self.schedules().lock().await;
+        // A request that is wrong is refused by the log, where its retry finds the same answer.
+        let prepare = |state: &State| match changed(state, &set) {
+            Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
+            Ok((None, _)) | Err(_) => Ok(None),
+        };
+        let prepared = self.read(false, prepare).await?.1.map_err(|why| status::status(Reason::LimitReached, why))?;
+        if let Some(body) = prepared.filter(|_| !dry_run::is_active()) {
+            self.propose(None, body).await?;
+        }
+        let id = self.create(request.request, Body::SetPolicy(set)).await?;
+        let row = self.read_local(|state| self.schedule_rows(state, state.policy(PolicyId(id)).into_iter()).pop());
+        Ok(row.unwrap_or_else(|| pb::Schedule { id, name: request.schedule, ..pb::Schedule::default() }))
+    }
+
+    pub(in crate::api) async fn preview_change(
+        &self,
+        request: &pb::SetScheduleRequest,
+    ) -> Result<pb::SchedulePreview, Status> {
+        let set = set_policy(request)?;
+        let preview = |state: &State| {
+            let (old, new) = changed(state, &set)?;
+            let lost = old.map(|old| retention::deleted_by_retention(state, old, &new.keep)).unwrap_or_default();
+            Ok(pb::SchedulePreview {
+                deleted_snapshots: lost.iter().take(MAX_PREVIEWED).map(|row| row.name.clone()).collect(),
+                deleted_count: lost.len() as u64,
+            })
+        };
+        self.read(false, preview).await?.1
+    }
+
+    pub(in crate::api) fn schedule_rows<'a>(
+        &self,
+        state: &State,
+        policies: impl Iterator<Item = &'a Policy>,
+    ) -> Vec<pb::Schedule> {
+        let clocks = self.clocks();
+        let calendar = |it: &Calendar| pb::Calendar { at: it.at(), on: it.on(), time_zone: it.time_zone.clone() };
+        let row = |policy: &Policy| pb::Schedule {
+            id: policy.id.0,
+            name: policy.name.clone(),
+            every_minutes: policy.every_minutes,
+            keep: policy.keep.clone(),
+            next_in_ms: next_in_ms(state, policy, clocks),
+            calendar: policy.calendar.as_ref().map(calendar),
+            failure: self.schedules().failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
+            ..pb::Schedule::default()
+        };
+        let mut rows: BTreeMap<_, _> = policies.map(|policy| (policy.id, row(policy))).collect();
+        for volume in state.all_volumes() {
+            if let Some(row) = volume.policy.and_then(|policy| rows.get_mut(&policy)) {
+                row.volumes.insert(volume.id.get(), volume.name.clone());
+            }
+        }
+        rows.into_values().collect()
+    }
+
+    /// The failing schedules, as findings for `status` and `why`.
+    pub(crate) fn failing_schedules(&self) -> Vec<Stall> {
+        let failures = self.schedules().failures().clone();
+        let finding = |(id, failure): (PolicyId, Failure)| {
+            let object = self.read_local(|state| Some(format!("schedule {}", state.policy(id)?.name)))?;
+            let related = failure.volumes.iter().map(|name| format!("volume {name}")).collect();
+            Some(Stall { related, ..Stall::warning("schedule", object, failure.why) })
+        };
+        failures.into_iter().filter_map(finding).collect()
+    }
+
+    fn clocks(&self) -> Clocks {
+        Clocks { log: self.log_time(), wall_ms: wall_ms() }
+    }
+}
+
+/// A volume as users see it: `policy_id` names the schedule that will delete it, however it was taken.
+pub(crate) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
+    let volume = convert::volume_in(state, row);
+    let (policy_id, policy_minute) = match retention::owner(state, row) {
+        Some((policy, number)) => (policy.id.0, number),
+        None if row.tick.is_some_and(|tick| state.policy(tick.policy).is_some()) => (0, 0),
+        // The snapshots of a deleted schedule still say where they came from.
+        None => return volume,
+    };
+    pb::Volume { policy_id, policy_minute, ..volume }
+}
+
+/// The level of a snapshot that belongs to a schedule.
+pub(crate) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
+    let (policy, _) = retention::owner(state, snapshot)?;
+    let level = retention::scheduled_snapshot(policy, &RunHistory::load(state, policy), snapshot)?.level;
+    level.min(policy.keep.len() - 1).try_into().ok()
+}
+
+/// The answer of `why` for `schedule NAME` or a bare name, before failures are added.
+pub(crate) fn explain(state: &State, words: &str) -> Option<pb::Explanation> {
+    let name = words.trim();
+    let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
+    let what = match state.volumes_on_policy(policy.id).count() {
+        0 => "no volume is assigned; add one with `pflex schedule assign`".to_owned(),
+        1 => "1 volume is assigned".to_owned(),
+        volumes => format!("{volumes} volumes are assigned"),
+    };
+    let causes = vec![pb::Cause { what, ..pb::Cause::default() }];
+    Some(pb::Explanation { object: format!("schedule {}", policy.name), state: "ok".to_owned(), causes })
+}
+
+/// Gives the scheduler's events their own kinds and words. They are stored as those of the general commands that it uses.
+pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
+    if !event.object.starts_with("schedule ") {
+        return event;
+    }
+    let keys: Vec<&str> =
+        event.what.strip_prefix("labels changed: ").into_iter().flat_map(|it| it.split(", ")).collect();
+    let (kind, what) = match event.what.strip_prefix("was refused: ") {
+        Some(why) if why.starts_with(FAILURE_PREFIX) => ("schedule.fail", why),
+        _ if keys.contains(&run_history::DUE) => ("schedule.tick", "its snapshots are due"),
+        _ if keys.iter().any(|key| run_history::is_reserved(EntityKind::Schedule, key)) => {
+            ("schedule.progress", "its progress was recorded")
+        }
+        _ => return event,
+    };
+    let (kind, what) = (kind.to_owned(), what.to_owned());
+    pb::Event { kind, what, ..event }
+}
+
+/// The command for a request. The time zone is checked here, because applying a command must not depend on this host.
+fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Status> {
+    let pb::SetScheduleRequest { schedule: name, every_minutes, keep, must_be_new, calendar, remove_calendar, .. } =
+        request.clone();
+    if let Some(calendar) = calendar.as_ref().filter(|calendar| !calendar.time_zone.is_empty()) {
+        time_zone(&calendar.time_zone).map_err(|why| status::status(Reason::Invalid, why))?;
+    }
+    let calendar = calendar.map(|pb::Calendar { at, on, time_zone }| proto::Calendar { at, on, time_zone });
+    Ok(proto::SetPolicy { name, every_minutes, keep, must_be_new, calendar, remove_calendar })
+}
+
+/// The schedule before and after a command.
+fn changed<'a>(state: &'a State, set: &proto::SetPolicy) -> Result<(Option<&'a Policy>, Policy), Status> {
+    let set = proto::SetPolicy { name: state.resolve(EntityKind::Schedule, &set.name), ..set.clone() };
+    let new = state.preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;
+    Ok((state.policy_by_name(&set.name), new))
+}

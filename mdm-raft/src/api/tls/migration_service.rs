@@ -1,0 +1,181 @@
+//! The RPCs of the online TLS migration; `migration_state` makes the decisions.
+//!
+//! Certificates are issued here without a join token. That is safe because it happens only in an open cluster, where
+//! every caller is an administrator and could create a token.
+
+use std::time::Instant;
+
+use pflex_common::{
+    certificate::{ProcessIdentity, ProcessRole},
+    net::{Peer, tls_context::TlsMode},
+};
+use pflex_proto::{
+    ids::MdmId,
+    pb::{self, ComponentKind, EncryptionWish},
+    status::{self, Reason},
+};
+use tonic::{Request, Status};
+
+use super::{
+    join_and_renew::part,
+    migration_state::{Direction, Process},
+};
+use crate::{
+    api::{
+        Api,
+        auth::access_control::{Caller, CallerIdentity},
+        error,
+    },
+    certificate_authority::PublicKey,
+    state::State,
+};
+
+/// The poll interval of processes during a migration.
+const MIGRATING_POLL_MS: u64 = 500;
+/// Added to the poll interval for every thousand processes.
+const MIGRATING_POLL_MS_PER_THOUSAND: u64 = 500;
+/// The poll interval in an open cluster, where a migration may start at any time. Shorter than the silence timeout.
+const IDLE_POLL_MS: u64 = 5_000;
+/// The poll interval in a closed cluster, where only processes that were offline still migrate.
+const CLOSED_POLL_MS: u64 = 60_000;
+
+impl Api {
+    pub(in crate::api) async fn request_migration(
+        &self,
+        request: Request<pb::EncryptRequest>,
+    ) -> Result<pb::EncryptReply, Status> {
+        let own = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
+        let direction = match request.into_inner().wish() {
+            EncryptionWish::Unspecified => None,
+            EncryptionWish::On => Some(Direction::On),
+            EncryptionWish::Off => Some(Direction::Off),
+        };
+        let term = self.require_leader()?;
+        if direction == Some(Direction::On) {
+            // Fail early without a CA: every process will need a certificate.
+            self.signer()?;
+        }
+        // In a closed cluster only processes that were offline can lag, and they catch up automatically.
+        let is_apart = |state: &State| !state.requires_authentication() && !state.remote_components().is_empty();
+        let registered = |state: &State| (self.migration_participants(state), is_apart(state));
+        let (_, (mut all, is_apart)) = self.read(false, registered).await?;
+        let now = Instant::now();
+        let mut migration = self.tls_migration();
+        let migration = migration.in_term(term);
+        let consoles = migration.consoles(now).cloned().map(|console| {
+            let Process::Console(name) = &console else { unreachable!("only consoles are listed") };
+            (name.clone(), console)
+        });
+        all.extend(consoles.collect::<Vec<_>>());
+        if let Some(direction) = direction {
+            migration.request(direction, all.iter().map(|(_, process)| process), now);
+        }
+        let heard: Vec<_> =
+            all.iter().map(|(name, process)| (name, process, migration.latest_report(process, now))).collect();
+        let stays_behind =
+            |heard: super::migration_state::StageReport| !heard.is_pinned && heard.lowest < Some(TlsMode::Require);
+        // This MDM requires TLS only once all others use it. From then on silent processes do not matter.
+        let needed = is_apart
+            && (!self.group().tls().is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
+        // A process may already have taken a step that it was sent, so a rollback reports the higher stage.
+        let stage = |heard: super::migration_state::StageReport| {
+            if direction == Some(Direction::Off) { heard.highest } else { heard.lowest }
+        };
+        let rows = heard.into_iter().map(|(name, process, heard)| pb::EncryptionRow {
+            kind: kind(process).into(),
+            name: name.clone(),
+            encryption: TlsMode::to_message(heard.and_then(stage)).into(),
+            silent: heard.is_none(),
+            configured: heard.is_some_and(|heard| heard.is_pinned),
+            said_ms: heard.map_or(0, |heard| u64::try_from(heard.age(now).as_millis()).unwrap_or(u64::MAX)),
+        });
+        let known = own || matches!(Caller::current().identity, CallerIdentity::Bearer(_));
+        Ok(pb::EncryptReply { processes: rows.collect(), needed, known })
+    }
+
+    pub(in crate::api) fn poll_migration(
+        &self,
+        request: Request<pb::FollowRequest>,
+    ) -> Result<pb::FollowReply, Status> {
+        let address = request.extensions().get::<Peer>().and_then(Peer::address);
+        let request = request.into_inner();
+        let term = self.require_leader()?;
+        self.check_registration_identity(request.kind(), &request.name)?;
+        let (is_open, own) =
+            (!self.read_local(State::requires_authentication), TlsMode::from_message(request.encryption()));
+        let stays = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
+        if !is_open && own.is_none() {
+            return Ok(stays(CLOSED_POLL_MS));
+        }
+        let process = self.process_named(request.kind(), &request.name)?;
+        let (now, leader) = (Instant::now(), Process::Member(ProcessRole::Mdm, self.group().identity().node.get()));
+        let (next_stage, is_running) = {
+            let mut migration = self.tls_migration();
+            let migration = migration.in_term(term);
+            (migration.report_stage(process.clone(), own, request.configured, &leader, now), migration.is_running(now))
+        };
+        let certificates = match next_stage {
+            // Issued only to a process without a certificate, and therefore only while a migration is requested.
+            Some(_) if is_open && own.is_none() && !request.public_key.is_empty() => {
+                let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
+                let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
+                Some(match process {
+                    Process::Member(role, id) => {
+                        let member = ProcessIdentity { cluster: self.cluster(), role, id };
+                        self.issue_certificates(&self.signer()?, &key, member, Vec::new(), address)?
+                    }
+                    // A console serves only browsers and presents no certificate to the cluster.
+                    Process::Console(_) => pb::Certificates { authorities: self.trusted_cas(), ..Default::default() },
+                })
+            }
+            Some(_) | None => None,
+        };
+        let again_ms = match (is_running, is_open) {
+            (true, _) => {
+                let others = self.read_local(|state| state.all_sds().len() + state.all_sdcs().len());
+                MIGRATING_POLL_MS + MIGRATING_POLL_MS_PER_THOUSAND * u64::try_from(others / 1_000).unwrap_or_default()
+            }
+            (false, true) => IDLE_POLL_MS,
+            (false, false) => CLOSED_POLL_MS,
+        };
+        Ok(pb::FollowReply { encryption: TlsMode::to_message(next_stage).into(), certificates, again_ms })
+    }
+
+    /// Lists every MDM, SDS and SDC that takes part in the migration, with its display name.
+    fn migration_participants(&self, state: &State) -> Vec<(String, Process)> {
+        let members = self.group().status().members;
+        let mdms = members.keys().map(|id| (format!("mdm{id}"), Process::Member(ProcessRole::Mdm, id.get())));
+        // An SDS that never registered has no process yet.
+        let sds = state.all_sds().filter(|sds| sds.registration.is_some());
+        let sds = sds.map(|sds| (sds.name.clone(), Process::Member(ProcessRole::Sds, sds.id.get().into())));
+        let sdcs = state.all_sdcs().filter(|sdc| sdc.registration.is_some());
+        let sdcs = sdcs.map(|sdc| (sdc.name.clone(), Process::Member(ProcessRole::Sdc, sdc.id.get().into())));
+        mdms.chain(sds).chain(sdcs).collect()
+    }
+
+    fn process_named(&self, kind: ComponentKind, name: &str) -> Result<Process, Status> {
+        let id = self.read_local(|state| match part(kind) {
+            Some(ProcessRole::Mdm) => {
+                let id = name.strip_prefix("mdm")?.parse().ok()?;
+                self.group().status().members.contains_key(&MdmId(id)).then_some(id)
+            }
+            Some(ProcessRole::Sds) => Some(state.sds_registering_as(name)?.id.get().into()),
+            Some(ProcessRole::Sdc) => Some(state.sdc_registering_as(name)?.id.get().into()),
+            Some(ProcessRole::Mgmt) | None => None,
+        });
+        match (part(kind), id) {
+            (Some(part), Some(id)) => Ok(Process::Member(part, id)),
+            (Some(ProcessRole::Mgmt), _) if pflex_common::registration::is_legal_name(name) => {
+                Ok(Process::Console(name.to_owned()))
+            }
+            (Some(_) | None, _) => Err(error::not_found("process", &pflex_common::registration::quoted(name))),
+        }
+    }
+}
+
+const fn kind(process: &Process) -> ComponentKind {
+    match process {
+        Process::Member(part, _) => super::join_and_renew::kind(*part),
+        Process::Console(_) => ComponentKind::Mgmt,
+    }
+}

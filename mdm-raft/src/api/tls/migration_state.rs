@@ -1,0 +1,321 @@
+//! The leader's state machine for the online migration from plain text to TLS and back: tracks each process's stage and
+//! decides its next one. Pure.
+//!
+//! **Invariant:** no process connects in a way that another rejects. So none uses TLS before all accept it, and none
+//! requires it before all use it. A rollback takes the same steps in reverse.
+//!
+//! Nothing here is replicated. Each process persists its stage and reports it to every new leader, and the operator's
+//! command keeps repeating the requested direction. If that command stops, all processes stay at their stage, which is
+//! safe, and a later run continues from there.
+
+use std::{
+    cmp::{max, min},
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use pflex_common::{certificate::ProcessRole, net::tls_context::TlsMode};
+
+/// A process that has not polled for this long counts as down.
+const POLL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A migration request expires unless it is repeated within this time.
+const REQUEST_TTL: Duration = Duration::from_secs(10);
+/// The maximum number of tracked consoles; a cluster usually has one or two.
+const MAX_CONSOLES: usize = 64;
+
+/// A process's TLS stage. `None` is plain text.
+pub(crate) type Stage = Option<TlsMode>;
+
+/// A process that takes part in the migration.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Process {
+    /// A registered component, by kind and id.
+    Member(ProcessRole, u64),
+    /// A console, by name. Consoles only read, and may come and go at any time.
+    Console(String),
+}
+
+/// The requested direction of the migration.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Direction {
+    On,
+    Off,
+}
+
+/// The range between a process's reported stage and the stage that it was sent. It may be at either, because the reply
+/// may be in flight.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StageReport {
+    pub(crate) lowest: Stage,
+    pub(crate) highest: Stage,
+    /// The stage is pinned by the process's configuration.
+    pub(crate) is_pinned: bool,
+    at: Instant,
+}
+
+/// The stage to which processes should advance or roll back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum TargetStage {
+    Up(Stage),
+    Down(Stage),
+}
+
+/// The migration state of one leader term.
+#[derive(Debug, Default)]
+pub(crate) struct TlsMigration {
+    term: u64,
+    reports: BTreeMap<Process, StageReport>,
+    target: Option<(TargetStage, Instant)>,
+}
+
+impl TlsMigration {
+    /// Resets the state if the term changed, because another leader may have sent the processes other stages since.
+    pub(crate) fn in_term(&mut self, term: u64) -> &mut Self {
+        if self.term != term {
+            *self = Self { term, ..Self::default() };
+        }
+        self
+    }
+
+    /// Records a process's reported stage and returns the stage that it should adopt. `leader` is this MDM.
+    pub(crate) fn report_stage(
+        &mut self,
+        who: Process,
+        stage: Stage,
+        is_pinned: bool,
+        leader: &Process,
+        now: Instant,
+    ) -> Stage {
+        let next_stage = if is_pinned { stage } else { self.next_stage_for(stage, leader, now) };
+        let is_new_console = matches!(who, Process::Console(_)) && !self.reports.contains_key(&who);
+        if is_new_console {
+            self.reports.retain(|known, heard| matches!(known, Process::Member(..)) || !heard.is_expired(now));
+            if self.reports.keys().filter(|known| matches!(known, Process::Console(_))).count() >= MAX_CONSOLES {
+                return stage;
+            }
+        }
+        let heard = StageReport { lowest: min(stage, next_stage), highest: max(stage, next_stage), is_pinned, at: now };
+        self.reports.insert(who, heard);
+        next_stage
+    }
+
+    fn next_stage_for(&self, stage: Stage, leader: &Process, now: Instant) -> Stage {
+        match self.current_target(now) {
+            Some(TargetStage::Up(to)) => max(stage, to),
+            Some(TargetStage::Down(to)) => min(stage, to),
+            // With no migration running, a process that was offline catches up to the leader's stage. That stage was
+            // safe for the leader, so it is safe for all.
+            None => match self.reports.get(leader).filter(|leader| !leader.is_pinned) {
+                Some(leader) => max(stage, leader.lowest),
+                None => stage,
+            },
+        }
+    }
+
+    /// Sets the next target stage, one step beyond the slowest of `all`. A silent or pinned process blocks the others.
+    pub(crate) fn request<'a>(&mut self, direction: Direction, all: impl Iterator<Item = &'a Process>, now: Instant) {
+        let heard: Option<Vec<StageReport>> = all.map(|process| self.latest_report(process, now)).collect();
+        let aim = heard.and_then(|heard| match direction {
+            Direction::On => {
+                heard.iter().map(|heard| heard.lowest).min().map(|least| TargetStage::Up(next_stage(least)))
+            }
+            Direction::Off => {
+                heard.iter().map(|heard| heard.highest).max().map(|most| TargetStage::Down(previous_stage(most)))
+            }
+        });
+        self.target = aim.map(|aim| (aim, now));
+    }
+
+    /// Returns a process's latest report, or `None` if there is no recent one.
+    pub(crate) fn latest_report(&self, process: &Process, now: Instant) -> Option<StageReport> {
+        self.reports.get(process).copied().filter(|heard| !heard.is_expired(now))
+    }
+
+    /// Returns the consoles that have polled recently.
+    pub(crate) fn consoles(&self, now: Instant) -> impl Iterator<Item = &Process> {
+        let here = self.reports.iter().filter(move |(_, heard)| !heard.is_expired(now));
+        here.map(|(process, _)| process).filter(|process| matches!(process, Process::Console(_)))
+    }
+
+    /// Returns whether a migration is running, during which processes poll more often.
+    pub(crate) fn is_running(&self, now: Instant) -> bool {
+        self.current_target(now).is_some()
+    }
+
+    fn current_target(&self, now: Instant) -> Option<TargetStage> {
+        self.target.filter(|(_, at)| now.saturating_duration_since(*at) < REQUEST_TTL).map(|(aim, _)| aim)
+    }
+}
+
+impl StageReport {
+    /// Returns the age of the report.
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.at)
+    }
+
+    fn is_expired(&self, now: Instant) -> bool {
+        self.age(now) >= POLL_TIMEOUT
+    }
+}
+
+const fn next_stage(stage: Stage) -> Stage {
+    match stage {
+        None => Some(TlsMode::Accept),
+        Some(TlsMode::Accept) => Some(TlsMode::Use),
+        Some(TlsMode::Use | TlsMode::Require) => Some(TlsMode::Require),
+    }
+}
+
+const fn previous_stage(stage: Stage) -> Stage {
+    match stage {
+        None | Some(TlsMode::Accept) => None,
+        Some(TlsMode::Use) => Some(TlsMode::Accept),
+        Some(TlsMode::Require) => Some(TlsMode::Use),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::RngExt as _;
+    use rand_chacha::ChaCha8Rng;
+
+    use super::*;
+    use crate::testing::{Seeds, rng};
+
+    const PROCESSES: usize = 5;
+
+    fn process(number: usize) -> Process {
+        Process::Member(ProcessRole::Sds, number as u64)
+    }
+
+    /// A simulated cluster with changing leaders and random migration requests.
+    struct Cluster {
+        now: Instant,
+        /// The persisted stages, which survive a restart.
+        stages: [Stage; PROCESSES],
+        down: [bool; PROCESSES],
+        /// Each process's state as leader.
+        migrations: [TlsMigration; PROCESSES],
+        leader: usize,
+        term: u64,
+        direction: Option<Direction>,
+        /// A planted bug: a restarted process loses its stage.
+        loses_stage: bool,
+    }
+
+    impl Cluster {
+        fn new(loses_stage: bool) -> Self {
+            let (stages, down) = ([None; PROCESSES], [false; PROCESSES]);
+            let (migrations, now) = (std::array::from_fn(|_| TlsMigration::default()), Instant::now());
+            Self { now, stages, down, migrations, leader: 0, term: 1, direction: None, loses_stage }
+        }
+
+        fn step(&mut self, rng: &mut ChaCha8Rng) {
+            self.now += Duration::from_millis(rng.random_range(0..3_000));
+            let (leader, who) = (process(self.leader), rng.random_range(0..PROCESSES));
+            let known = self.migrations[self.leader].in_term(self.term);
+            match rng.random_range(0..100) {
+                0..70 if !self.down[who] => {
+                    let next_stage = known.report_stage(process(who), self.stages[who], false, &leader, self.now);
+                    // An answer may be lost.
+                    if rng.random_bool(0.8) {
+                        self.stages[who] = next_stage;
+                    }
+                }
+                70..90 => {
+                    let all: Vec<_> = (0..PROCESSES).map(process).collect();
+                    if let Some(direction) = self.direction {
+                        known.request(direction, all.iter(), self.now);
+                    }
+                }
+                90..93 => {
+                    self.direction =
+                        [None, Some(Direction::On), Some(Direction::On), Some(Direction::Off)][rng.random_range(0..4)]
+                }
+                93..96 => (self.leader, self.term) = (who, self.term + 1),
+                96..98 => self.down[who] = true,
+                98..100 => {
+                    self.down = [false; PROCESSES];
+                    if self.loses_stage {
+                        self.stages[who] = None;
+                    }
+                }
+                _ => {}
+            }
+        }
+
+        /// Finds two stages in use such that a process at the first cannot connect to one at the second.
+        fn incompatible_stages(&self) -> Option<(Stage, Stage)> {
+            let fails = |from: Stage, to: Stage| match from {
+                None | Some(TlsMode::Accept) => to == Some(TlsMode::Require),
+                Some(TlsMode::Use | TlsMode::Require) => to.is_none(),
+            };
+            let pairs = self.stages.iter().flat_map(|from| self.stages.iter().map(move |to| (*from, *to)));
+            pairs.into_iter().find(|(from, to)| fails(*from, *to))
+        }
+    }
+
+    #[test]
+    fn processes_are_always_at_compatible_stages() {
+        let mut secured = 0;
+        for seed in Seeds::half_fixed(300) {
+            let (mut rng, mut cluster) = (rng(seed), Cluster::new(false));
+            for step in 0..600 {
+                cluster.step(&mut rng);
+                assert_eq!(cluster.incompatible_stages(), None, "seed {seed}, step {step}: {:?}", cluster.stages);
+                secured += usize::from(cluster.stages == [Some(TlsMode::Require); PROCESSES]);
+            }
+        }
+        assert!(secured > 0 || pflex_proto::testing::seed_from_env().is_some(), "nobody ever arrived");
+    }
+
+    #[test]
+    fn a_process_that_loses_its_stage_is_detected() {
+        let notices = |seed| {
+            let (mut rng, mut cluster) = (rng(seed), Cluster::new(true));
+            (0..600).any(|_| {
+                cluster.step(&mut rng);
+                cluster.incompatible_stages().is_some()
+            })
+        };
+        assert!((0..100).any(notices));
+    }
+
+    #[test]
+    fn a_down_or_pinned_process_blocks_the_migration() {
+        let (now, leader) = (Instant::now(), process(0));
+        let (accept, later) = (Some(TlsMode::Accept), now + POLL_TIMEOUT);
+        let mut migration = TlsMigration::default();
+        let all = [process(0), process(1)];
+        migration.report_stage(process(0), None, false, &leader, now);
+        migration.request(Direction::On, all.iter(), now);
+        assert_eq!(
+            migration.report_stage(process(0), None, false, &leader, now),
+            None,
+            "the other one has not said anything"
+        );
+        migration.report_stage(process(1), None, false, &leader, now);
+        migration.request(Direction::On, all.iter(), now);
+        assert_eq!(migration.report_stage(process(0), None, false, &leader, now), accept);
+        assert_eq!(migration.report_stage(process(1), None, true, &leader, now), None, "its configuration says so");
+        migration.request(Direction::On, all.iter(), now);
+        assert_eq!(migration.report_stage(process(0), accept, false, &leader, now), accept);
+        assert!(
+            migration.latest_report(&process(1), now).is_some()
+                && migration.latest_report(&process(1), later).is_none()
+        );
+        assert_eq!(migration.in_term(7).report_stage(process(0), accept, false, &leader, now), accept);
+        assert!(migration.latest_report(&process(1), now).is_none(), "what another leader was told is worth nothing");
+    }
+
+    #[test]
+    fn tracked_consoles_expire_and_are_bounded() {
+        let (now, leader, mut migration) = (Instant::now(), process(0), TlsMigration::default());
+        for number in 0..MAX_CONSOLES + 9 {
+            migration.report_stage(Process::Console(number.to_string()), None, false, &leader, now);
+        }
+        assert_eq!(migration.consoles(now).count(), MAX_CONSOLES);
+        migration.report_stage(Process::Console("late".into()), None, false, &leader, now + POLL_TIMEOUT);
+        assert_eq!(migration.consoles(now + POLL_TIMEOUT).count(), 1);
+    }
+}

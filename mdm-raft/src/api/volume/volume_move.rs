@@ -1,0 +1,84 @@
+//! Moving and flattening volumes. These calls start, show and cancel a move; `snapshot::barrier` drives it.
+
+use pflex_proto::{
+    id_reference,
+    ids::{PoolId, VolumeId},
+    pb::{self, relocation_server::Relocation},
+    status::{self, Reason},
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    api::{Api, convert, error},
+    command::{Answer, Body, proto},
+    state::{Operation, State},
+};
+
+#[tonic::async_trait]
+impl Relocation for Api {
+    async fn move_volume(
+        &self,
+        request: Request<pb::MoveVolumeRequest>,
+    ) -> Result<Response<pb::MoveVolumeReply>, Status> {
+        let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
+        let copied = self.read_local(|state| {
+            let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
+            trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
+        });
+        self.check_fit(Operation::Move { volume: &volume, pool: &pool, copied: &copied }).await?;
+        match self.propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool })).await? {
+            (_, Answer::Created(tree)) => Ok(Response::new(pb::MoveVolumeReply { to_tree_id: tree.id })),
+            _ => Err(error::unexpected_result()),
+        }
+    }
+
+    async fn cancel_move(
+        &self,
+        request: Request<pb::CancelMoveRequest>,
+    ) -> Result<Response<pb::CancelMoveReply>, Status> {
+        let pb::CancelMoveRequest { request, volume } = request.into_inner();
+        let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the move was cancelled".to_owned() };
+        self.propose_once(request, Body::AbandonMove(abandon)).await?;
+        Ok(Response::new(pb::CancelMoveReply {}))
+    }
+
+    async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
+        // Only the leader receives the servers' progress reports.
+        self.require_leader()?;
+        let name = request.into_inner().volume;
+        let (_, shown) = self.read(false, |state| self.move_reply(state, &name)).await?;
+        let missing = || status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
+        shown.map(Response::new).ok_or_else(missing)
+    }
+}
+
+impl Api {
+    fn move_reply(&self, state: &State, name: &str) -> Option<pb::ShowMoveReply> {
+        let volume =
+            id_reference::id_of(name).map_or_else(|| state.volume_by_name(name), |id| state.volume(VolumeId(id)))?;
+        let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
+        let moving = state.move_of(volume).map(|moving| {
+            let reports = self.server_streams().move_progress(state, moving.to_tree);
+            let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
+            let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
+            pb::TreeMoveStatus {
+                to_tree_id: moving.to_tree.get(),
+                to_pool: pool_name(moving.to_pool),
+                round: moving.round,
+                copied_bytes: copied_bytes(&reports),
+                trouble: unserved
+                    .or_else(|| reports.into_iter().map(|report| report.trouble).max())
+                    .unwrap_or_default(),
+            }
+        });
+        Some(pb::ShowMoveReply {
+            volume: Some(convert::volume_in(state, volume)),
+            pool: pool_name(volume.pool),
+            moving,
+        })
+    }
+}
+
+fn copied_bytes(reports: &[pb::MoveProgress]) -> u64 {
+    reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add)
+}

@@ -1,0 +1,357 @@
+//! Health reports, sent every 10 s and by clients more often. They are soft state on the leader: only transitions
+//! between ACTIVE, STALE and DOWN, and periodic samples, go into the Raft log.
+//!
+//! `ReportTable` is pure and takes the time as an argument; `Reports` wraps it in a lock.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use pflex_proto::ids::{ProcessId, SdcId};
+
+use super::{Condition, Stall, clock_skew::ClockSamples};
+use crate::state::model::{Component, Kind, Status, UnreachableServer};
+
+/// The maximum number of metrics kept per report; components send about a dozen.
+pub(crate) const MAX_METRICS: usize = 256;
+
+/// A component's status according to its health reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ReportedStatus {
+    pub(crate) component: Component,
+    pub(crate) status: Status,
+    /// Whether the component has reported in this leader term. If not, only its silence is known.
+    pub(crate) has_reported: bool,
+}
+
+/// A component's reporting statistics since the last sample.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ReportingStats {
+    pub(crate) component: Component,
+    pub(crate) reports: u32,
+    pub(crate) longest_gap: Duration,
+    pub(crate) silent: Duration,
+}
+
+/// The timeouts after which a silent component becomes STALE and DOWN.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReportTimeouts {
+    pub(crate) stale: Duration,
+    pub(crate) down: Duration,
+    /// The SDS heartbeat timeout; the lower bound of the STALE timeout for components that report frequently.
+    pub(crate) silence: Duration,
+}
+
+impl ReportTimeouts {
+    fn status_after(self, silence: Duration, next: Option<Duration>) -> Status {
+        // One late report may just mean load, so wait for three missed ones.
+        let stale = next.map_or(self.stale, |next| (next * 3).max(self.silence).min(self.stale));
+        if silence >= self.down {
+            Status::Down
+        } else if silence >= stale {
+            Status::Stale
+        } else {
+            Status::Active
+        }
+    }
+}
+
+/// The latest health reports and stall findings. Clones share them.
+#[derive(Clone, Default)]
+pub struct Reports {
+    table: Arc<Mutex<ReportTable>>,
+    stalls: Arc<Mutex<Vec<Stall>>>,
+}
+
+#[derive(Default)]
+struct ReportTable(BTreeMap<Component, Report>);
+
+struct Report {
+    /// The component's registered process; `None` until the first poll.
+    process: Option<ProcessId>,
+    at: Instant,
+    /// The announced interval until the next report.
+    next: Option<Duration>,
+    has_reported: bool,
+    metrics: BTreeMap<String, f64>,
+    clock: ClockSamples,
+    /// The servers that a client cannot reach; `None` before its first report.
+    unreachable_servers: Option<Vec<UnreachableServer>>,
+    condition: Condition,
+    /// The number of reports since the last sample.
+    reports: u32,
+    longest_gap: Duration,
+}
+
+impl Report {
+    fn new(now: Instant) -> Self {
+        let (metrics, longest_gap) = (BTreeMap::new(), Duration::ZERO);
+        let clock = ClockSamples::default();
+        Self {
+            process: None,
+            at: now,
+            next: None,
+            has_reported: false,
+            metrics,
+            clock,
+            unreachable_servers: None,
+            condition: Condition::default(),
+            reports: 0,
+            longest_gap,
+        }
+    }
+
+    fn silence(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.at)
+    }
+}
+
+impl ReportTable {
+    fn record(&mut self, now: Instant, component: Component, metrics: BTreeMap<String, f64>, next: Option<Duration>) {
+        let report = self.0.entry(component).or_insert_with(|| Report::new(now));
+        report.longest_gap = report.longest_gap.max(report.silence(now));
+        report.at = now;
+        report.next = next;
+        report.has_reported = true;
+        report.metrics = metrics;
+        report.reports = report.reports.saturating_add(1);
+    }
+
+    fn statuses(
+        &mut self,
+        now: Instant,
+        registered: &[(Component, ProcessId)],
+        timeouts: ReportTimeouts,
+    ) -> Vec<ReportedStatus> {
+        let known: BTreeMap<Component, ProcessId> = registered.iter().copied().collect();
+        self.0.retain(|component, _| known.contains_key(component));
+        let verdict = |(component, process): (Component, ProcessId)| {
+            let report = self.0.entry(component).or_insert_with(|| Report::new(now));
+            // A new process registered, which counts as a sign of life until its first report arrives.
+            if report.process.is_some_and(|before| before != process) {
+                (report.at, report.has_reported, report.condition) = (now, true, Condition::default());
+            }
+            report.process = Some(process);
+            let status = timeouts.status_after(report.silence(now), report.next);
+            ReportedStatus { component, status, has_reported: report.has_reported }
+        };
+        known.into_iter().map(verdict).collect()
+    }
+
+    fn sample(&mut self, now: Instant) -> Vec<ReportingStats> {
+        let sampled = |(component, report): (&Component, &mut Report)| {
+            let silent = report.silence(now);
+            let longest_gap = std::mem::take(&mut report.longest_gap).max(silent);
+            ReportingStats { component: *component, reports: std::mem::take(&mut report.reports), longest_gap, silent }
+        };
+        self.0.iter_mut().map(sampled).collect()
+    }
+
+    /// Starts a new leader term: restarts all timers and marks every component as not yet heard from.
+    fn reset(&mut self, now: Instant) {
+        for report in self.0.values_mut() {
+            *report = Report { metrics: std::mem::take(&mut report.metrics), ..Report::new(now) };
+        }
+    }
+}
+
+impl Reports {
+    /// Records a clock sample: a report stamped `theirs` arrived at the local wall time `ours`.
+    pub(crate) fn record_clock(&self, component: Component, theirs: u64, ours: u64) {
+        if let Some(report) = self.table().0.get_mut(&component) {
+            report.clock.record(theirs, ours);
+        }
+    }
+
+    /// Replaces the list of servers that a client cannot reach.
+    pub(crate) fn record_reachability(&self, client: Component, unreached: Vec<UnreachableServer>) {
+        if let Some(report) = self.table().0.get_mut(&client) {
+            report.unreachable_servers = Some(unreached);
+        }
+    }
+
+    /// Stores the progress information from a component's latest report.
+    pub(crate) fn record_condition(&self, component: Component, condition: Condition) {
+        if let Some(report) = self.table().0.get_mut(&component) {
+            report.condition = condition;
+        }
+    }
+
+    /// The conditions of the components that reported less than `max_age` ago.
+    pub(crate) fn conditions(&self, max_age: Duration) -> BTreeMap<Component, Condition> {
+        let (board, now) = (self.table(), Instant::now());
+        let recent = board.0.iter().filter(|(_, report)| report.silence(now) < max_age);
+        recent.map(|(component, report)| (*component, report.condition.clone())).collect()
+    }
+
+    /// The leader's latest findings; none on other members.
+    pub(crate) fn stalls(&self) -> Vec<Stall> {
+        self.stalls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_stalls(&self, stalls: Vec<Stall>) {
+        *self.stalls.lock().unwrap_or_else(PoisonError::into_inner) = stalls;
+    }
+
+    /// Returns the unreachable servers of each client that has reported in this leader term.
+    pub(crate) fn unreachable_servers(&self) -> BTreeMap<SdcId, Vec<UnreachableServer>> {
+        let board = self.table();
+        let clients = board.0.iter().filter(|(component, _)| component.kind == Kind::Sdc);
+        clients.filter_map(|(client, report)| Some((SdcId(client.id), report.unreachable_servers.clone()?))).collect()
+    }
+
+    /// Returns the components whose clock skew status has changed; see [`ClockSamples::skew_change`].
+    pub(crate) fn clock_skew_changes(
+        &self,
+        tolerance_ms: u64,
+        known: impl Fn(Component) -> Option<i64>,
+    ) -> Vec<(Component, Option<i64>)> {
+        let board = self.table();
+        let judged = |(component, report): (&Component, &Report)| {
+            Some((*component, report.clock.skew_change(tolerance_ms, known(*component))?))
+        };
+        board.0.iter().filter_map(judged).collect()
+    }
+
+    /// Stores a report, replacing the component's previous one.
+    pub(crate) fn record(&self, component: Component, metrics: BTreeMap<String, f64>, next: Option<Duration>) {
+        self.table().record(Instant::now(), component, metrics, next);
+    }
+
+    /// The metrics of a component's last report.
+    pub fn metrics_of(&self, component: Component) -> BTreeMap<String, f64> {
+        self.table().0.get(&component).map(|report| report.metrics.clone()).unwrap_or_default()
+    }
+
+    /// Returns the time since the component's last report, or `None` if it has sent none in this leader term.
+    pub(crate) fn silence(&self, component: Component) -> Option<Duration> {
+        let board = self.table();
+        board.0.get(&component).filter(|report| report.has_reported).map(|report| report.silence(Instant::now()))
+    }
+
+    /// Each metric summed over all components, in whole numbers.
+    pub(crate) fn sums(&self) -> BTreeMap<String, u64> {
+        let mut sums: BTreeMap<String, f64> = BTreeMap::new();
+        for (name, value) in self.table().0.values().flat_map(|report| &report.metrics) {
+            *sums.entry(name.clone()).or_default() += value;
+        }
+        sums.into_iter().map(|(name, sum)| (name, sum as u64)).collect()
+    }
+
+    /// Returns each registered component's status. For one that never reported, silence counts from the first poll.
+    pub(crate) fn statuses(
+        &self,
+        registered: &[(Component, ProcessId)],
+        timeouts: ReportTimeouts,
+    ) -> Vec<ReportedStatus> {
+        self.table().statuses(Instant::now(), registered, timeouts)
+    }
+
+    /// Returns and resets each component's reporting statistics.
+    pub(crate) fn sample(&self) -> Vec<ReportingStats> {
+        self.table().sample(Instant::now())
+    }
+
+    /// See [`ReportTable::reset`].
+    pub(crate) fn reset(&self) {
+        self.table().reset(Instant::now());
+    }
+
+    fn table(&self) -> MutexGuard<'_, ReportTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STALE: Duration = Duration::from_secs(30);
+    const DOWN: Duration = Duration::from_secs(60);
+    const TIMEOUTS: ReportTimeouts = ReportTimeouts { stale: STALE, down: DOWN, silence: Duration::from_secs(3) };
+    const SDC: Component = Component { kind: Kind::Sdc, id: 1 };
+
+    fn process(n: u8) -> ProcessId {
+        ProcessId::from_bytes([n; 16])
+    }
+
+    fn status_at(board: &mut ReportTable, now: Instant, n: u8) -> (Status, bool) {
+        let verdicts = board.statuses(now, &[(SDC, process(n))], TIMEOUTS);
+        assert_eq!(verdicts.len(), 1);
+        (verdicts[0].status, verdicts[0].has_reported)
+    }
+
+    #[test]
+    fn silence_becomes_stale_and_then_down() {
+        let s = Duration::from_secs;
+        let after = |silence| TIMEOUTS.status_after(s(silence), None);
+        assert_eq!(
+            [after(0), after(29), after(30), after(59), after(60)],
+            [Status::Active, Status::Active, Status::Stale, Status::Stale, Status::Down]
+        );
+    }
+
+    #[test]
+    fn a_frequent_reporter_times_out_as_early_as_a_server() {
+        let second = Duration::from_secs(1);
+        let after = |silence: u32, next: u32| TIMEOUTS.status_after(second * silence, Some(second * next));
+        assert_eq!([after(2, 1), after(3, 1), after(60, 1)], [Status::Active, Status::Stale, Status::Down]);
+        assert_eq!([after(14, 5), after(15, 5), after(29, 50)], [Status::Active, Status::Stale, Status::Active]);
+    }
+
+    #[test]
+    fn a_component_without_a_report_to_the_new_leader_is_not_assumed_healthy() {
+        let start = Instant::now();
+        let at = |s| start + Duration::from_secs(s);
+        let mut board = ReportTable::default();
+        assert_eq!(status_at(&mut board, at(0), 1), (Status::Active, false), "nothing is known yet");
+        assert_eq!(status_at(&mut board, at(70), 1), (Status::Down, false), "silence is known");
+        board.record(at(71), SDC, BTreeMap::new(), None);
+        assert_eq!(status_at(&mut board, at(72), 1), (Status::Active, true));
+        assert_eq!(status_at(&mut board, at(102), 1), (Status::Stale, true));
+        board.reset(at(103));
+        assert_eq!(status_at(&mut board, at(104), 1), (Status::Active, false), "grace, and no news");
+    }
+
+    #[test]
+    fn a_new_process_does_not_inherit_the_timeout_of_its_predecessor() {
+        let start = Instant::now();
+        let at = |s| start + Duration::from_secs(s);
+        let mut board = ReportTable::default();
+        board.record(at(0), SDC, BTreeMap::new(), None);
+        assert_eq!(status_at(&mut board, at(61), 1), (Status::Down, true));
+        assert_eq!(status_at(&mut board, at(62), 2), (Status::Active, true), "it has just registered");
+        assert_eq!(status_at(&mut board, at(92), 2), (Status::Stale, true), "and never reported");
+    }
+
+    #[test]
+    fn a_sample_counts_reports_and_remembers_the_longest_gap() {
+        let start = Instant::now();
+        let at = |s| start + Duration::from_secs(s);
+        let mut board = ReportTable::default();
+        [0, 10, 35, 45].into_iter().for_each(|s| board.record(at(s), SDC, BTreeMap::new(), None));
+        let s = Duration::from_secs;
+        assert_eq!(
+            board.sample(at(50)),
+            [ReportingStats { component: SDC, reports: 4, longest_gap: s(25), silent: s(5) }]
+        );
+        assert_eq!(
+            board.sample(at(110)),
+            [ReportingStats { component: SDC, reports: 0, longest_gap: s(65), silent: s(65) }]
+        );
+    }
+
+    #[test]
+    fn metrics_are_summed_and_unregistered_components_are_forgotten() {
+        const USED_BYTES: &str = "pflex.sds.used";
+        let reports = Reports::default();
+        let sds = Component { kind: Kind::Sds, id: 1 };
+        reports.record(sds, [(USED_BYTES.to_owned(), 4096.0), ("load".to_owned(), 0.5)].into(), None);
+        reports.record(Component { kind: Kind::Sdc, id: 1 }, [(USED_BYTES.to_owned(), 1.0)].into(), None);
+        assert_eq!(reports.sums(), [(USED_BYTES.to_owned(), 4097), ("load".to_owned(), 0)].into());
+        assert!(reports.statuses(&[], TIMEOUTS).is_empty());
+        assert!(reports.sums().is_empty());
+    }
+}

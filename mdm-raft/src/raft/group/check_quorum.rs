@@ -1,0 +1,76 @@
+//! Check-quorum: whether a quorum still acknowledges this member as leader.
+//!
+//! In openraft a leader stays leader until it sees a newer term, which a partitioned leader never does. The others
+//! elect a new leader, while the old one would keep answering SDS heartbeats and issuing log time stamps. So outside
+//! openraft a member counts as leader only while a quorum acknowledges it.
+
+use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
+use pflex_common::clock::MAX_QUORUM_ACK_AGE;
+
+use super::Group;
+use crate::{
+    raft::{state_store::StateStore, types::TypeConfig},
+    watch_channel::pick,
+};
+
+/// This member's leadership state, taking quorum acknowledgements into account.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum QuorumState {
+    /// This member is not the leader.
+    NotLeader,
+    /// Elected, but not yet acknowledged by a quorum. Lasts a few milliseconds unless the member is already
+    /// partitioned.
+    Elected { term: u64 },
+    /// A quorum acknowledged a message sent less than [`MAX_QUORUM_ACK_AGE`] ago. That period ends after `left`.
+    Acknowledged { term: u64, left: std::time::Duration },
+    /// The quorum was lost, so the others may have elected another leader.
+    QuorumLost { term: u64 },
+}
+
+impl QuorumState {
+    pub(super) fn from_raft(raft: &Raft<TypeConfig, StateStore>) -> Self {
+        // Read the role before the acknowledgement time, so that the latter cannot belong to an earlier leadership.
+        let (is_leader, term, alone) = pick(&raft.server_metrics(), |seen| {
+            let voters = seen.membership_config.membership().get_joint_config();
+            let alone = voters.iter().all(|voters| voters.iter().eq([&seen.id]));
+            (seen.state.is_leader(), seen.vote.leader_id().term(), alone)
+        });
+        if !is_leader {
+            return Self::NotLeader;
+        }
+        if alone {
+            return Self::Acknowledged { term, left: MAX_QUORUM_ACK_AGE };
+        }
+        let answered = pick(&raft.data_metrics(), |seen| seen.last_quorum_acked).map(|sent| sent.elapsed());
+        match answered.map(|ago| MAX_QUORUM_ACK_AGE.saturating_sub(ago)) {
+            None => Self::Elected { term },
+            Some(left) if left.is_zero() => Self::QuorumLost { term },
+            Some(left) => Self::Acknowledged { term, left },
+        }
+    }
+}
+
+impl Group {
+    /// Returns the current term if this member is the leader and a quorum acknowledges it.
+    pub fn leader_term(&self) -> Option<u64> {
+        match QuorumState::from_raft(&self.0.raft) {
+            QuorumState::Acknowledged { term, .. } => Some(term),
+            QuorumState::NotLeader | QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => None,
+        }
+    }
+
+    /// Whether an entry of `term` or later is applied here, and with it everything that earlier leaders acknowledged.
+    pub fn has_applied_term(&self, term: u64) -> bool {
+        let applied = pick(&self.0.raft.data_metrics(), |seen| seen.last_applied);
+        applied.is_some_and(|applied| applied.committed_leader_id().term >= term)
+    }
+
+    /// Returns the term if this member is a leader that has lost its quorum. Requests should then fail fast: they would
+    /// only time out, and another leader may already exist.
+    pub(super) fn quorum_lost_term(&self) -> Option<u64> {
+        match QuorumState::from_raft(&self.0.raft) {
+            QuorumState::QuorumLost { term } => Some(term),
+            QuorumState::NotLeader | QuorumState::Elected { .. } | QuorumState::Acknowledged { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,451 @@
+//! Pipelined replication to a peer over one long-lived bidirectional stream.
+//!
+//! With one RPC per request, each would need its own HTTP/2 stream, headers, timers and tasks. The next request or
+//! commit notification would also wait for the previous response, and so for the peer's disk. Only a few requests are
+//! in flight at a time; entries that arrive meanwhile are batched into the next one.
+//!
+//! After each commit openraft creates a commit *notice*: a request without entries. A notice is delayed briefly, so
+//! that the next request, which carries the same commit index, can replace it.
+//!
+//! **Invariant:** openraft never gets a response that it would attribute to a later request. It matches responses to
+//! requests by log id, and a notice has the same last log id as the request before it. openraft would take the older
+//! response as proof that the peer still followed this leader when the notice was created, and a deposed leader could
+//! then confirm a linearizable read. So such a response is withheld until the next one arrives. Requests and responses
+//! are handled on one thread, so no notice can be created between this check and openraft's use of the response.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::{Stream, StreamExt as _, stream};
+use openraft::{
+    RPCTypes,
+    base::BoxStream,
+    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
+};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, Interval, MissedTickBehavior},
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Streaming;
+
+use super::{
+    client::{Client, Peer, RpcResult},
+    fault_injection::FaultInjector,
+};
+use crate::{
+    pb::pflex::mdm::raft::v1 as pb,
+    raft::{
+        codec,
+        types::{LogId, TypeConfig},
+    },
+};
+
+/// Maximum requests in flight: one at the peer's disk, one in transit, one being batched, and a commit notice.
+const MAX_IN_FLIGHT: usize = 4;
+/// Timeout checks per deadline period. A timer for each request would cost more than the request.
+const CHECKS_PER_DEADLINE: u32 = 4;
+/// How long a notice is delayed: enough for a client's next write. Followers apply the last write of a burst that much
+/// later.
+const NOTICE_WAIT: Duration = Duration::from_millis(1);
+
+type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
+
+/// A request in flight, counted from when it was taken from openraft.
+struct Sent {
+    at: Instant,
+    /// The request is a notice, or replaces one.
+    has_notice: bool,
+}
+
+/// The window of unanswered requests, oldest first.
+struct InFlight {
+    sent: Mutex<VecDeque<Sent>>,
+    slots: Semaphore,
+    /// Cancelled when the response stream is dropped. HTTP/2 would keep the request stream running, and openraft starts
+    /// a new stream only after this one has released the log reader.
+    over: CancellationToken,
+}
+
+impl InFlight {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { sent: Mutex::default(), slots: Semaphore::new(MAX_IN_FLIGHT), over: CancellationToken::new() })
+    }
+
+    /// Waits until one more request may be sent.
+    async fn acquire_slot(&self) {
+        if let Ok(place) = self.slots.acquire().await {
+            place.forget();
+        }
+    }
+
+    fn sent(&self, has_notice: bool) {
+        self.queue().push_back(Sent { at: Instant::now(), has_notice });
+    }
+
+    fn next_has_notice(&self) -> bool {
+        self.queue().front().is_some_and(|sent| sent.has_notice)
+    }
+
+    fn answered(&self) {
+        if self.queue().pop_front().is_some() {
+            self.slots.add_permits(1);
+        }
+    }
+
+    /// Returns the age of the oldest unanswered request.
+    fn oldest(&self) -> Option<Duration> {
+        self.queue().front().map(|sent| sent.at.elapsed())
+    }
+
+    fn queue(&self) -> MutexGuard<'_, VecDeque<Sent>> {
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Streams `input` to the peer and returns its responses in order. They end after an error, a conflict or a higher
+/// vote.
+pub(super) async fn append<S>(peer: &Peer, mut input: S, deadline: Duration) -> RpcResult<BoxStream<'_, Answer>>
+where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+{
+    // openraft's backoff happens inside `input`, which a peer that refuses connections never causes to be polled. Take
+    // the first request before connecting, or a dead peer would be retried thousands of times a second.
+    let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+    let input = stream::iter([first]).chain(input);
+    let in_flight = InFlight::new();
+    let over = in_flight.over.clone().drop_guard();
+    let requests = requests(peer.ends().clone(), input, in_flight.clone(), peer.links().clone());
+    let call = |mut client: Client| async move { client.append_stream(requests).await };
+    let replies = peer.call(RPCTypes::AppendEntries, deadline, call).await?;
+    let mut timeout_checks = tokio::time::interval(deadline / CHECKS_PER_DEADLINE);
+    timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let answers = Responses { peer, replies, in_flight, timeout_checks, deadline, withheld: None, _over: over };
+    Ok(Box::pin(stream::unfold(Some(answers), |answers| async move {
+        let mut answers = answers?;
+        let answer = answers.next().await?;
+        let goes_on = matches!(answer, Ok(Ok(_)));
+        Some((answer, goes_on.then_some(answers)))
+    })))
+}
+
+/// Builds the outgoing request stream. Only its first request names sender and recipient.
+fn requests<S>(
+    ends: pb::Ends,
+    input: S,
+    in_flight: Arc<InFlight>,
+    links: FaultInjector,
+) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
+where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+{
+    stream::unfold((Some(ends), input.fuse()), move |(ends, mut input)| {
+        let (in_flight, links) = (in_flight.clone(), links.clone());
+        async move {
+            let next = async {
+                in_flight.acquire_slot().await;
+                let rpc = input.next().await?;
+                in_flight.sent(rpc.entries.is_empty());
+                // Do not delay the first request, which is a heartbeat or probe, nor a notice that follows uncommitted
+                // entries, whose response is withheld until the notice is answered.
+                let may_wait = rpc.entries.is_empty() && ends.is_none() && rpc.leader_commit >= rpc.prev_log_id;
+                if may_wait && let Ok(Some(later)) = tokio::time::timeout(NOTICE_WAIT, input.next()).await {
+                    return Some(later);
+                }
+                Some(rpc)
+            };
+            let rpc = in_flight.over.run_until_cancelled(next).await??;
+            if links.is_partitioned() {
+                return None;
+            }
+            Some((request(ends, &rpc), (None, input)))
+        }
+    })
+}
+
+/// Converts a request to protobuf. `ends` is set only on the first request of a call. One message holds all entries,
+/// because the log reader already limits their size.
+pub(super) fn request(ends: Option<pb::Ends>, rpc: &AppendEntriesRequest<TypeConfig>) -> pb::AppendRequest {
+    pb::AppendRequest {
+        ends,
+        vote: Some(codec::vote_to_pb(&rpc.vote)),
+        previous: rpc.prev_log_id.as_ref().map(codec::log_id_to_pb),
+        entries: rpc.entries.iter().map(codec::entry_to_pb).collect(),
+        leader_commit: rpc.leader_commit.as_ref().map(codec::log_id_to_pb),
+    }
+}
+
+struct Responses<'a> {
+    peer: &'a Peer,
+    replies: Streaming<pb::AppendStreamReply>,
+    in_flight: Arc<InFlight>,
+    timeout_checks: Interval,
+    deadline: Duration,
+    /// A log id that the peer has acknowledged and that was not passed to openraft yet.
+    withheld: Option<LogId>,
+    _over: DropGuard,
+}
+
+impl Responses<'_> {
+    /// Returns the next response that is safe to pass to openraft; see the module's invariant.
+    async fn next(&mut self) -> Option<Answer> {
+        loop {
+            let answer = self.receive().await?;
+            let earlier = self.withheld.take();
+            match answer {
+                Ok(Ok(matched)) if self.in_flight.next_has_notice() => {
+                    self.withheld = matched;
+                    // Release the previously withheld id, or a peer whose responses are always withheld would never
+                    // appear to advance.
+                    if earlier.is_some() && earlier < matched {
+                        return Some(Ok(Ok(earlier)));
+                    }
+                }
+                answer => return Some(answer),
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Option<Answer> {
+        loop {
+            tokio::select! {
+                biased;
+                reply = self.replies.message() => return match reply {
+                    Ok(Some(reply)) => {
+                        self.in_flight.answered();
+                        Some(if self.peer.links().is_partitioned() { Err(Peer::partition_error()) } else { self.answer(reply) })
+                    }
+                    Ok(None) => None,
+                    Err(status) => Some(Err(self.peer.failed(&status))),
+                },
+                _ = self.timeout_checks.tick() => {
+                    if self.peer.links().is_partitioned() {
+                        return Some(Err(Peer::partition_error()));
+                    }
+                    if self.in_flight.oldest().is_some_and(|waited| waited > self.deadline) {
+                        return Some(Err(self.peer.timed_out(RPCTypes::AppendEntries, self.deadline)));
+                    }
+                }
+            }
+        }
+    }
+
+    fn answer(&self, reply: pb::AppendStreamReply) -> Answer {
+        use pb::append_stream_reply::Result as Reply;
+        Ok(match reply.result.ok_or_else(|| self.peer.malformed("a result"))? {
+            Reply::Matches(id) => {
+                let id = codec::log_id_from_pb(id);
+                self.peer.acknowledged(id.index);
+                Ok(Some(id))
+            }
+            Reply::Empty(pb::Blank {}) => Ok(None),
+            Reply::Conflict(at) => Err(StreamAppendError::Conflict(codec::log_id_from_pb(at))),
+            Reply::HigherVote(vote) => Err(StreamAppendError::HigherVote(codec::vote_from_pb(vote))),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{
+        errors::RPCError,
+        network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _},
+        vote::RaftLeaderId as _,
+    };
+    use pflex_common::net::{ConnectionLimits, TlsContext, incoming_with_limits};
+    use pflex_proto::ids::MdmId;
+    use tokio::{net::TcpListener, sync::oneshot};
+    use tonic::{Request, Response, Status};
+
+    use super::*;
+    use crate::{
+        pb::pflex::mdm::raft::v1::raft_peer_server::{RaftPeer, RaftPeerServer},
+        raft::{
+            network::{PeerFactory, removal_notice::RemovalNotice},
+            tests::harness::{entry, identity},
+            types::{LeaderId, MdmNode, Vote, log_id},
+        },
+    };
+
+    /// A mock peer that answers only the given number of requests on each stream.
+    struct MockPeer(usize);
+
+    #[tonic::async_trait]
+    impl RaftPeer for MockPeer {
+        type AppendStreamStream = futures::stream::BoxStream<'static, Result<pb::AppendStreamReply, Status>>;
+
+        async fn append_stream(
+            &self,
+            requests: Request<Streaming<pb::AppendRequest>>,
+        ) -> Result<Response<Self::AppendStreamStream>, Status> {
+            let answered = self.0;
+            let replies = requests.into_inner().enumerate().filter_map(move |(number, request)| async move {
+                let request = request.ok()?;
+                let last = request.entries.last().map_or(request.previous, |entry| entry.log_id)?;
+                let result = Some(pb::append_stream_reply::Result::Matches(last));
+                (number < answered).then_some(Ok(pb::AppendStreamReply { result }))
+            });
+            Ok(Response::new(replies.boxed()))
+        }
+
+        async fn append(&self, _: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn vote(&self, _: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn pre_vote(&self, _: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn install_snapshot(
+            &self,
+            _: Request<Streaming<pb::SnapshotPart>>,
+        ) -> Result<Response<pb::SnapshotReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn transfer_leader(
+            &self,
+            _: Request<pb::TransferLeaderRequest>,
+        ) -> Result<Response<pb::TransferLeaderReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+    }
+
+    fn appending(index: u64) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest {
+            vote: Vote { leader_id: LeaderId::new(1, MdmId(1)), committed: true },
+            prev_log_id: Some(log_id(1, index - 1)),
+            entries: vec![entry(1, index)],
+            leader_commit: None,
+        }
+    }
+
+    /// Returns a request stream that yields `entries` appends and then stays pending, and a receiver that fires when it
+    /// is dropped.
+    fn log(
+        entries: u64,
+    ) -> (impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin, oneshot::Receiver<()>) {
+        let (held, let_go) = oneshot::channel();
+        let waiting = stream::once(async move {
+            let _held: oneshot::Sender<()> = held;
+            std::future::pending().await
+        });
+        (Box::pin(stream::iter((1..=entries).map(appending)).chain(waiting)), let_go)
+    }
+
+    async fn peer(answers: usize) -> Peer {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let raft_address = listener.local_addr().unwrap().to_string();
+        let server = tonic::transport::Server::builder().add_service(RaftPeerServer::new(MockPeer(answers)));
+        tokio::spawn(server.serve_with_incoming(incoming_with_limits(
+            listener,
+            ConnectionLimits::new(9),
+            &TlsContext::plaintext(),
+        )));
+        let mut factory =
+            PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
+        factory.new_client(MdmId(2), &MdmNode { raft_address, ..MdmNode::default() }).await
+    }
+
+    fn option() -> RPCOption {
+        RPCOption::new(Duration::from_millis(100))
+    }
+
+    #[tokio::test]
+    async fn answers_come_in_order_and_an_idle_stream_lasts() {
+        let mut peer = peer(usize::MAX).await;
+        let (input, let_go) = log(9);
+        let mut answers = peer.stream_append(input, option()).await.unwrap();
+        for index in 1..=9 {
+            assert_eq!(answers.next().await.unwrap().unwrap().unwrap(), Some(log_id(1, index)));
+        }
+        // Stay idle for longer than the request deadline.
+        assert!(tokio::time::timeout(crate::raft::network::APPEND_DEADLINE * 2, answers.next()).await.is_err());
+        drop(answers);
+        assert!(let_go.await.is_err(), "the log is let go of, though the peer would take more");
+    }
+
+    #[tokio::test]
+    async fn an_unresponsive_peer_times_out_and_the_log_stream_is_dropped() {
+        let mut peer = peer(2).await;
+        let (input, let_go) = log(3);
+        let mut answers = peer.stream_append(input, option()).await.unwrap();
+        assert!(answers.next().await.unwrap().is_ok() && answers.next().await.unwrap().is_ok());
+        assert!(matches!(answers.next().await, Some(Err(RPCError::Timeout(_)))));
+        assert!(answers.next().await.is_none());
+        drop(answers);
+        assert!(let_go.await.is_err());
+    }
+
+    /// Builds a notice with commit index `committed` that follows entry `last`.
+    fn notice(last: u64, committed: u64) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest { entries: Vec::new(), leader_commit: Some(log_id(1, committed)), ..appending(last + 1) }
+    }
+
+    /// Returns the indexes passed to openraft when the peer answers the first `answered` requests.
+    async fn reported_indexes(answered: usize, input: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<u64> {
+        let mut peer = peer(answered).await;
+        let answers = peer.stream_append(stream::iter(input), RPCOption::new(Duration::from_secs(60))).await.unwrap();
+        answers.map(|answer| answer.unwrap().unwrap().unwrap().index).collect().await
+    }
+
+    #[tokio::test]
+    async fn an_answer_is_not_credited_to_a_notice_that_was_made_after_its_request() {
+        let input = || vec![appending(1), notice(1, 1), appending(2), notice(2, 2)];
+        assert_eq!(
+            reported_indexes(1, input()).await,
+            [0; 0],
+            "the peer may have had another leader by the first notice"
+        );
+        assert_eq!(reported_indexes(2, input()).await, [1]);
+        assert_eq!(reported_indexes(3, input()).await, [1, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_notice_is_replaced_by_the_next_request_unless_something_waits_for_it() {
+        let input = [notice(1, 1), notice(1, 1), appending(2), notice(2, 1), notice(2, 2)];
+        let input = stream::iter(input).chain(stream::pending());
+        let sent = requests(pb::Ends::default(), input, InFlight::new(), FaultInjector::default());
+        let sent = sent.map(|request| (request.entries.len(), request.leader_commit.map(|id| id.index)));
+        assert_eq!(sent.take(4).collect::<Vec<_>>().await, [(0, Some(1)), (1, None), (0, Some(1)), (0, Some(2))]);
+    }
+
+    #[tokio::test]
+    async fn requests_in_flight_are_bounded() {
+        let mut peer = peer(0).await;
+        let taken = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+        let counted = taken.clone();
+        let (input, _let_go) = log(100);
+        let input = input.inspect(move |_| {
+            counted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        });
+        let mut answers = peer.stream_append(input, option()).await.unwrap();
+        assert!(matches!(answers.next().await, Some(Err(RPCError::Timeout(_)))));
+        assert_eq!(taken.load(std::sync::atomic::Ordering::Relaxed), MAX_IN_FLIGHT);
+    }
+
+    #[tokio::test]
+    async fn the_first_request_is_taken_before_an_absent_peer_is_tried() {
+        // openraft's backoff happens inside the input stream. Without it a dead peer would be retried ten thousand
+        // times a second.
+        let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+        let mut factory =
+            PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
+        let node = MdmNode { raft_address: free, ..MdmNode::default() };
+        let mut peer = factory.new_client(MdmId(2), &node).await;
+        let (taken, was_taken) = oneshot::channel();
+        let input = Box::pin(stream::once(async move {
+            taken.send(()).unwrap();
+            appending(1)
+        }));
+        assert!(matches!(peer.stream_append(input, option()).await, Err(RPCError::Unreachable(_))));
+        assert!(was_taken.await.is_ok(), "it was tried at once");
+    }
+}

@@ -1,0 +1,41 @@
+//! Tracks whether peers have reported this member as removed. A removed member may never receive the entry that removes
+//! it, because the leader stops replicating to it. It would request votes forever, so peers report the removal in their
+//! replies.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::{raft::types::LogId, watch_channel::Watched};
+
+/// The log id of the membership that removed this member, as reported by a peer. Clones share it.
+#[derive(Clone, Debug)]
+pub(in crate::raft) struct RemovalNotice(Arc<watch::Sender<Option<LogId>>>);
+
+impl Default for RemovalNotice {
+    fn default() -> Self {
+        Self(Arc::new(watch::Sender::new(None)))
+    }
+}
+
+impl RemovalNotice {
+    /// Records that a peer has applied a membership without this member, at a log id beyond this member's log.
+    pub(in crate::raft) fn record(&self, at: LogId) {
+        self.0.send_if_modified(|told| told.replace(at).is_none());
+    }
+
+    /// Clears the report: a leader replicates to this member, so it is a member.
+    pub(in crate::raft) fn clear(&self) {
+        self.0.send_if_modified(|told| told.take().is_some());
+    }
+
+    /// Returns the log id of the membership that excludes this member, if one was reported.
+    pub(in crate::raft) fn removed_at(&self) -> Option<LogId> {
+        self.watch().get()
+    }
+
+    /// Returns a watch that fires when a removal is reported or cleared.
+    pub(in crate::raft) fn watch(&self) -> Watched<Option<LogId>> {
+        self.0.subscribe().into()
+    }
+}

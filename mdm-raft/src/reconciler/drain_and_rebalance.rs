@@ -1,0 +1,249 @@
+//! Plans moves of replicas between live devices: off draining devices, and to rebalance a pool after a device or server
+//! was added or came back empty.
+//!
+//! Each poll plans from the state alone, as for rebuild targets, so a new leader simply continues. Rebuilds take
+//! priority: only fully redundant placement groups (PGs) move, and a pool is rebalanced only while no PG is degraded,
+//! no server is in maintenance, and every device has been up for a while. A drain takes priority over a rebalance. Only
+//! a few PGs move at a time (`rebalance.groups_per_device`), to leave bandwidth for clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgIndex, PoolId, Revision};
+
+use super::{primary_balance::BalancerState, rebuild};
+use crate::{
+    command::{Body, proto},
+    placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
+    raft::RaftGroup,
+    state::{
+        State,
+        limits::MAX_MOVES,
+        model::{Device, JobKind, Pg, Pool, Setting},
+    },
+};
+
+/// The inputs that decide whether a pool is balanced: the revision of its last PG change, and each device's weight.
+pub(super) type PoolShape = (Revision, Vec<(DeviceId, u64)>);
+
+/// The planning inputs of a pool whose replicas may have to move.
+#[derive(Debug)]
+pub(crate) struct MoveInputs {
+    pool: PoolId,
+    copies: usize,
+    /// Index, epoch and primary of each PG, in the order of `groups`.
+    pgs: Vec<(PgIndex, Epoch, Option<DeviceId>)>,
+    /// Each PG's devices once the moves in flight have finished.
+    replica_sets: Vec<ReplicaSet>,
+    /// Whether each PG may start a move now.
+    can_move: Vec<bool>,
+    domains: BTreeMap<DeviceId, FaultDomain>,
+    candidates: Vec<Candidate>,
+    /// Devices that recently ran out of space and get no new replicas.
+    out_of_space: BTreeSet<DeviceId>,
+    /// Replicas on draining devices.
+    draining: Vec<DisplacedReplica>,
+    /// Set if the pool should be rebalanced once there is nothing to drain.
+    balance: Option<PoolShape>,
+    /// The number of moves that the open rebalance job has yet to start.
+    planned: Option<u32>,
+    /// The number of resyncs in which each device is the source or the target; `max_resyncs` is the limit.
+    busy: BTreeMap<DeviceId, u32>,
+    max_resyncs: u32,
+}
+
+impl MoveInputs {
+    /// Collects the pools that may need moves.
+    pub(crate) fn all(state: &State, balancer: &BalancerState, now: LogTime) -> Vec<Self> {
+        let used = state.all_pools().filter(|pool| pool.used && state.pgs_of(pool.id).next().is_some());
+        // Group the devices once for all pools, because this runs every second.
+        let mut devices: BTreeMap<PoolId, Vec<&Device>> = BTreeMap::new();
+        for device in state.all_devices() {
+            if let Some(pool) = device.pool {
+                devices.entry(pool).or_default().push(device);
+            }
+        }
+        let of =
+            |pool: &Pool| Self::for_pool(state, balancer, pool, devices.get(&pool.id).map_or(&[], Vec::as_slice), now);
+        used.filter_map(of).collect()
+    }
+
+    fn for_pool(
+        state: &State,
+        balancer: &BalancerState,
+        pool: &Pool,
+        devices: &[&Device],
+        now: LogTime,
+    ) -> Option<Self> {
+        let id = pool.id;
+        if pool.rebuild.paused {
+            return None;
+        }
+        let drains = state.draining_in(id).next().is_some();
+        let balance = Self::balance(state, balancer, pool, devices, now);
+        if !drains && balance.is_none() {
+            return None;
+        }
+        let places = state.replica_targets(id, now);
+        if places.suspension().is_some() {
+            return None;
+        }
+        let mut draining = Vec::new();
+        for device in state.draining_in(id) {
+            for (group, pg) in state.pgs_of(id).enumerate().filter(|(_, pg)| pg.replicas.contains(&device.id)) {
+                if pg.leaving.is_none() && state.drain_blocker(pg, device, &places).is_none() {
+                    draining.push(DisplacedReplica { pg: group, from: device.id });
+                }
+            }
+        }
+        draining.sort();
+        Some(Self {
+            pool: id,
+            copies: pool.copies as usize,
+            pgs: state.pgs_of(id).map(|pg| (pg.id.index, pg.config.epoch, pg.config.primary)).collect(),
+            replica_sets: state.pgs_of(id).map(|pg| pg.final_replicas().collect()).collect(),
+            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && pg.is_fully_redundant()).collect(),
+            domains: devices.iter().filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
+            candidates: places.candidates,
+            out_of_space: places.out_of_space,
+            draining,
+            balance,
+            planned: state.open_job(id, JobKind::Rebalance).map(|job| job.planned),
+            busy: resync_counts(state, id),
+            max_resyncs: u32::try_from(state.settings().get(Setting::MovesPerDevice)).unwrap_or(u32::MAX),
+        })
+    }
+
+    /// Returns the pool's shape if the pool may be rebalanced now and is not known to be balanced.
+    fn balance(
+        state: &State,
+        balancer: &BalancerState,
+        pool: &Pool,
+        devices: &[&Device],
+        now: LogTime,
+    ) -> Option<PoolShape> {
+        let wanted = state.open_job(pool.id, JobKind::Rebalance).is_some();
+        if !wanted && (pool.rebalance_cancelled || state.settings().get(Setting::RebalanceAuto) == 0) {
+            return None;
+        }
+        // Matches `State::candidates` when no server is in maintenance.
+        let stay = || devices.iter().filter(|device| device.draining.is_none());
+        // A drain takes priority, even while it is blocked, for example by maintenance.
+        let leaves = |device: &&&Device| {
+            device.draining.is_some()
+                && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|place| place == device.id))
+        };
+        if stay().any(|device| state.is_in_maintenance(device.sds))
+            || state.missing_in(pool.id).is_some()
+            || devices.iter().any(|device| leaves(&device))
+        {
+            return None;
+        }
+        let shape = (
+            state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default(),
+            stay()
+                .filter(|device| device.alive)
+                // A full device has weight 0, so the shape changes when it has space again.
+                .map(|d| (d.id, if d.out_of_space_until(now).is_some() { 0 } else { d.capacity.get() }))
+                .collect(),
+        );
+        if !wanted && balancer.is_balanced(pool.id, &shape) {
+            return None;
+        }
+        let calm = state.pgs_of(pool.id).all(|pg| pg.config.primary.is_some())
+            && shape.1.iter().all(|(device, _)| balancer.is_stable(*device));
+        calm.then_some(shape)
+    }
+
+    /// Returns the next command, or `None` if nothing can move now, and whether the pool is balanced.
+    pub(crate) fn command(&self) -> (Option<Body>, bool) {
+        if !self.draining.is_empty() {
+            let Self { pool, copies, replica_sets, candidates, out_of_space, domains, draining, .. } = self;
+            let has_room = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
+            let candidates: Vec<Candidate> = candidates.iter().filter(has_room).copied().collect();
+            let moves = placement::choose_targets(*pool, replica_sets, *copies, &candidates, domains, draining);
+            let moves = self.within_resync_limits(moves);
+            return (self.message(proto::MoveKind::Drain, &moves, 0), false);
+        }
+        if self.balance.is_none() {
+            return (None, false);
+        }
+        let plan = placement::plan(&self.replica_sets, self.copies, &self.candidates);
+        // Full devices stay in the plan so that they keep their replicas; only moves to them are dropped.
+        let mut all = plan.map(|plan| plan.moves).unwrap_or_default();
+        all.retain(|step| !self.out_of_space.contains(&step.to));
+        let (total, even) = (all.len(), all.is_empty());
+        let moves = self.within_resync_limits(all);
+        let left = u32::try_from(total - moves.len()).unwrap_or(u32::MAX);
+        // An empty command tells the open job that no moves remain.
+        let over = even && self.planned.is_some_and(|planned| planned > 0);
+        let body = self.message(proto::MoveKind::Balance, &moves, left);
+        let closing =
+            || rebuild::message(self.pool, proto::MoveKind::Balance, &[], |at| (self.pgs[at].0, self.pgs[at].1), 0);
+        (body.or_else(|| over.then(closing)), even)
+    }
+
+    /// Selects the moves that can start now without exceeding any device's limit of concurrent resyncs.
+    fn within_resync_limits(&self, moves: Vec<placement::Move>) -> Vec<placement::Move> {
+        let mut busy = self.busy.clone();
+        let mut begun = Vec::new();
+        let mut groups = BTreeSet::new();
+        for step in moves {
+            let Some(primary) = self.pgs[step.pg].2 else { continue };
+            let free = |device| busy.get(&device).copied().unwrap_or(0) < self.max_resyncs;
+            if begun.len() < MAX_MOVES
+                && self.can_move[step.pg]
+                && free(primary)
+                && free(step.to)
+                && groups.insert(step.pg)
+            {
+                *busy.entry(primary).or_default() += 1;
+                *busy.entry(step.to).or_default() += 1;
+                begun.push(step);
+            }
+        }
+        begun
+    }
+
+    fn message(&self, kind: proto::MoveKind, moves: &[placement::Move], left: u32) -> Option<Body> {
+        let of = |group: usize| (self.pgs[group].0, self.pgs[group].1);
+        (!moves.is_empty()).then(|| rebuild::message(self.pool, kind, moves, of, left))
+    }
+}
+
+/// Counts the resyncs, of any cause, in which each device is the source or the target.
+fn resync_counts(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
+    let mut busy = BTreeMap::new();
+    let mut fills = |pg: &Pg| {
+        for device in state.joiners(pg) {
+            for id in pg.config.primary.into_iter().chain([device.id]) {
+                *busy.entry(id).or_default() += 1;
+            }
+        }
+    };
+    state.pgs_of(pool).for_each(&mut fills);
+    busy
+}
+
+/// Returns the drain and rebalance commands to propose now. Planning runs on a blocking thread.
+pub(super) async fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
+    let now = group.log_time();
+    let moving = group.read_stale(|state| MoveInputs::all(state, balancer, now)).1;
+    if moving.is_empty() {
+        return Vec::new();
+    }
+    let planned = tokio::task::spawn_blocking(move || {
+        moving.into_iter().map(|pool| (pool.command(), pool.pool, pool.balance)).collect::<Vec<_>>()
+    });
+    let planned = planned.await.unwrap_or_else(|why| {
+        tracing::error!("cannot plan replica moves: {why}");
+        Vec::new()
+    });
+    let mut bodies = Vec::new();
+    for ((body, even), pool, shape) in planned {
+        if let Some(shape) = shape.filter(|_| even) {
+            balancer.mark_balanced(pool, shape);
+        }
+        bodies.extend(body);
+    }
+    bodies
+}

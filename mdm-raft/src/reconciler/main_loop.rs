@@ -1,0 +1,332 @@
+//! The leader's reconciler loop: bootstraps the cluster, probes SDSs whose heartbeat stream broke, and proposes the
+//! commands of the failure detector and the planners.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use pflex_common::{clock::wall_ms, net::Endpoint, shutdown::Shutdown};
+use pflex_proto::ids::{ClusterId, DeviceId, LogTime, SdsId};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use tokio::time::MissedTickBehavior;
+
+use super::{
+    client_reachability, drain_and_rebalance,
+    failure_detection::{describe_verdicts, log_results, verdict_commands},
+    health,
+    leadership_mark::MarkRenewal,
+    maintenance, pool_fullness, primary_balance, rebuild, scrub,
+};
+use crate::{
+    command::{Body, Command, proto},
+    liveness::{
+        Liveness, Reports,
+        mass_failure_guard::MassFailure,
+        slow_disks::{RecordedDisk, SlowDiskDetector},
+        tracker::{RegisteredSds, Thresholds},
+    },
+    raft::RaftGroup,
+    state::{State, model::Device},
+};
+
+/// Well below `REFUSED`, so that a proof of death is acted on at once.
+const TICK: Duration = Duration::from_millis(50);
+/// Health reports arrive every 10 s, so checking them once a second is enough.
+const REPORT_TICKS: u32 = 20;
+/// The length, in ticks, of the window over which disk latencies are compared.
+const DISK_TICKS: u32 = 200;
+/// The connect timeout of a probe; ample on a LAN.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs the reconciler whenever this MDM is the leader, until `shutdown`.
+pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, reports: Reports, shutdown: Shutdown) {
+    let work = async {
+        let mut leader = group.leader();
+        while let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) {
+            liveness.reset();
+            reports.reset();
+            let worker = Reconciler {
+                cluster,
+                group: group.clone(),
+                liveness: liveness.clone(),
+                reports: reports.clone(),
+                probing: Arc::default(),
+                held: AtomicBool::new(false),
+            };
+            tokio::select! {
+                () = worker.run_as_leader() => {}
+                () = worker.plan_placement() => {}
+                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
+            }
+        }
+    };
+    tokio::select! {
+        () = shutdown.cancelled() => {}
+        () = work => {}
+    }
+}
+
+struct Reconciler {
+    cluster: ClusterId,
+    group: RaftGroup,
+    liveness: Liveness,
+    reports: Reports,
+    /// The SDSs with a probe in flight; at most one probe each.
+    probing: Arc<Mutex<BTreeSet<SdsId>>>,
+    /// Whether the mass-failure guard held back verdicts in the last poll (S23).
+    held: AtomicBool,
+}
+
+impl Reconciler {
+    async fn run_as_leader(&self) {
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // A leader must not treat its own eviction hold as a predecessor's, which would lift the guard.
+        let (began, mut held_here) = (self.group.log_time(), false);
+        let mut leadership = MarkRenewal::new();
+        let mut slowness = SlowDiskDetector::default();
+        for tick in 0_u32.. {
+            ticks.tick().await;
+            if self.group.read_stale(|state| state.cluster().is_none()).1 {
+                self.bootstrap().await;
+                continue;
+            }
+            self.propose_all(leadership.command_if_due(&self.group).into_iter().collect()).await;
+            self.probe();
+            let now = self.group.log_time();
+            let (_, (known, settings, hold)) =
+                self.group.read_stale(|state| (registered_sds(state, now), state.settings(), state.eviction_hold()));
+            let is_confirming = !held_here && hold.is_some_and(|hold| hold.caused_leadership(began, now));
+            let findings = self.liveness.scan(&known, &Thresholds::from_settings(&settings), is_confirming);
+            self.held.store(findings.held.is_some(), Ordering::Relaxed);
+            self.propose_all(verdict_commands(findings.verdicts)).await;
+            if let Some(held) = findings.held.filter(|_| findings.should_transfer) {
+                held_here = true;
+                self.handle_mass_failure(&held).await;
+            }
+            if tick % REPORT_TICKS == 0 {
+                let health = [
+                    health::transitions(&self.group, &self.reports),
+                    health::clock_skew_command(&self.group, &self.reports),
+                    client_reachability::transitions(&self.group, &self.reports),
+                    pool_fullness::transitions(&self.group, &self.liveness.device_facts()),
+                    health::sample(&self.group, &self.reports, &self.liveness),
+                ];
+                self.propose_all(health.into_iter().flatten().collect()).await;
+                self.propose_all(self.rotation().into_iter().collect()).await;
+                let disks = self.liveness.faults();
+                let scrubs = self.group.read_stale(|state| scrub::commands(state, now, &disks)).1;
+                self.propose_all(scrubs).await;
+            }
+            if tick % DISK_TICKS == 0 {
+                let findings = slowness.close_window(&self.liveness.disks(), &self.recorded_disks());
+                let judge = |(device, why): (DeviceId, Option<String>)| {
+                    let why = why.unwrap_or_default();
+                    Body::JudgeDisk(proto::JudgeDisk { device_id: device.get(), why })
+                };
+                self.propose_all(findings.into_iter().map(judge).collect()).await;
+            }
+        }
+    }
+
+    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`, so that
+    /// planning never delays failure detection.
+    async fn plan_placement(&self) {
+        let mut polls = tokio::time::interval(rebuild::POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut looked = primary_balance::BalancerState::default();
+        loop {
+            polls.tick().await;
+            // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
+            // partitioned.
+            if !self.held.load(Ordering::Relaxed) {
+                self.propose_all(rebuild::commands(&self.group).await).await;
+                self.propose_all(rebuild::out_of_space_commands(&self.group, self.liveness.no_space()).await).await;
+                self.propose_all(primary_balance::commands(&self.group, &mut looked)).await;
+                self.propose_all(drain_and_rebalance::commands(&self.group, &mut looked).await).await;
+                self.propose_all(self.group.read_stale(maintenance::commands).1).await;
+            }
+        }
+    }
+
+    /// Returns the pool and the slow flag of each live device.
+    fn recorded_disks(&self) -> BTreeMap<DeviceId, RecordedDisk> {
+        let (_, placed) = self.group.read_stale(|state| {
+            let in_service = state.all_devices().filter(|device| device.alive);
+            let placed = in_service.filter_map(|device| {
+                Some((device.id, RecordedDisk { pool: device.pool?, slow: device.slow.is_some() }))
+            });
+            placed.collect()
+        });
+        placed
+    }
+
+    /// Records that implausibly many SDSs are silent, and transfers leadership to an MDM that may still reach them.
+    async fn handle_mass_failure(&self, held: &MassFailure) {
+        let why = format!(
+            "{} of {} servers stopped sending heartbeats at once; another MDM leader checks before they are \
+                 declared down (mass-failure guard)",
+            held.silent, held.total
+        );
+        let node_id = self.group.identity().node.get();
+        self.propose_all(vec![Body::HoldEvictions(proto::HoldEvictions { node_id, why })]).await;
+        self.group.hand_over().await;
+    }
+
+    /// Proposes a new cluster's id and first secret. The state machine rejects a second bootstrap.
+    async fn bootstrap(&self) {
+        let mut secret = vec![0; 32];
+        if SystemRandom::new().fill(&mut secret).is_err() {
+            tracing::error!("cannot create the cluster secret: the system random number generator failed; retrying");
+            return;
+        }
+        let bootstrap =
+            proto::BootstrapCluster { cluster_id: self.cluster.as_bytes().to_vec(), secret, key_id: 1, founding: None };
+        self.propose_all(vec![Body::BootstrapCluster(bootstrap)]).await;
+    }
+
+    /// Returns the next step of a secret rotation, if one is running and ready to advance.
+    fn rotation(&self) -> Option<Body> {
+        let now = self.group.log_time();
+        let step = self.group.read_stale(|state| {
+            if let Some(key) = state.next_key() {
+                let all_have_it = self.liveness.servers_without_key(state, key).is_empty();
+                return all_have_it.then(|| Body::SignWithSecret(proto::SignWithSecret { key_id: key.get() }));
+            }
+            let (old, until) = state.retiring_key()?;
+            (until < now).then(|| Body::DropSecret(proto::DropSecret { key_id: old.get() }))
+        });
+        step.1
+    }
+
+    /// Proposes the commands concurrently, so that they share one log sync.
+    async fn propose_all(&self, bodies: Vec<Body>) {
+        let proposals = bodies.into_iter().map(|body| async {
+            let description = describe(&body);
+            let quiet = matches!(body, Body::RecordSample(_) | Body::BeginLeadership(_));
+            let judged = describe_verdicts(&body);
+            match self.group.propose(Command::internal(wall_ms(), body)).await {
+                Ok(outcome) => match outcome.error() {
+                    None if !judged.is_empty() => log_results(&judged, &outcome),
+                    None if quiet => tracing::debug!("{description}"),
+                    None => tracing::info!("{description}"),
+                    // The state changed, for example because a newer process registered. The next tick decides again.
+                    Some(error) => tracing::info!("{description}: not applied: {error}"),
+                },
+                Err(error) => tracing::warn!("{description}: {error}"),
+            }
+        });
+        futures::future::join_all(proposals).await;
+    }
+
+    /// Probes the control port of each SDS whose heartbeat stream broke, with one probe in flight per SDS.
+    fn probe(&self) {
+        for (sds, process) in self.liveness.to_probe() {
+            let address = self.group.read_stale(|state| {
+                let registration = state.sds(sds)?.registration.as_ref()?;
+                let is_local = |address: &str| address.parse::<Endpoint>().is_ok_and(|endpoint| endpoint.is_local());
+                let (control, data) = (&registration.addresses.control, &registration.addresses.data);
+                // Probing a loopback address says nothing about a server on another host.
+                let may_be_elsewhere = is_local(control) && !data.is_empty() && !is_local(data);
+                (registration.process == process && !may_be_elsewhere).then(|| control.clone())
+            });
+            let Some(address) = address.1.filter(|address| !address.is_empty()) else { continue };
+            if !lock(&self.probing).insert(sds) {
+                continue;
+            }
+            let (liveness, probing) = (self.liveness.clone(), Arc::clone(&self.probing));
+            tokio::spawn(async move {
+                if is_connection_refused(&address).await {
+                    liveness.record_connection_refused(sds, process);
+                }
+                lock(&probing).remove(&sds);
+            });
+        }
+    }
+}
+
+fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<SdsId>> {
+    probing.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (S8).
+async fn is_connection_refused(address: &str) -> bool {
+    let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, endpoint.connect()).await;
+    matches!(answer, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Lists all registered SDSs for the failure detector. Makes one pass over the devices, because it runs twenty times a
+/// second.
+fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
+    let mut devices: BTreeMap<SdsId, Vec<&Device>> = BTreeMap::new();
+    for device in state.all_devices() {
+        devices.entry(device.sds).or_default().push(device);
+    }
+    let awaited = state.servers_with_unflushed_writes();
+    let registered = state.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?.process)));
+    registered
+        .map(|(sds, process)| {
+            let devices = devices.remove(&sds.id).unwrap_or_default();
+            RegisteredSds {
+                sds: sds.id,
+                process,
+                alive: sds.alive,
+                is_awaited: awaited.contains(&sds.id),
+                devices: devices.iter().map(|d| (d.id, d.incarnation, d.alive)).collect(),
+                is_damped: !sds.alive && state.sds_readmission_time(sds.id, now).is_some(),
+                damped_devices: devices
+                    .iter()
+                    .filter(|device| !device.alive && state.device_readmission_time(device.id, now).is_some())
+                    .map(|device| device.id)
+                    .collect(),
+            }
+        })
+        .collect()
+}
+
+/// Describes a command in one log line. Never prints the body, which may contain a secret (I7).
+fn describe(body: &Body) -> String {
+    match body {
+        Body::BootstrapCluster(_) => "bootstrapping the cluster".to_owned(),
+        Body::JudgeSds(judge) => format!("recording {} failure detection results", judge.verdicts.len()),
+        Body::HoldEvictions(hold) => hold.why.clone(),
+        Body::MoveCopies(moves) => {
+            let why = match moves.kind() {
+                proto::MoveKind::Lost | proto::MoveKind::Unspecified => "rebuilding",
+                proto::MoveKind::Drain => "draining",
+                proto::MoveKind::Balance => "rebalancing",
+                proto::MoveKind::NoRoom => "target device is full: retargeting",
+            };
+            format!("{why} {} replicas of pool #{}", moves.moves.len(), moves.pool_id)
+        }
+        Body::MoveLeads(moves) if moves.into_reach => {
+            format!(
+                "moving {} primaries of pool #{} off servers that clients cannot reach",
+                moves.moves.len(),
+                moves.pool_id
+            )
+        }
+        Body::MoveLeads(moves) => format!("rebalancing {} primaries of pool #{}", moves.moves.len(), moves.pool_id),
+        Body::NoteDevice(note) => format!("recording disk faults of device {}", note.device_id),
+        Body::StartScrub(start) => format!("starting a scrub of pool {}", start.pool),
+        Body::EndScrub(end) => format!("scrub {} of pool #{} finished", end.pass, end.pool_id),
+        Body::EnterMaintenance(enter) => format!("server {} is ready for maintenance", enter.name),
+        Body::SignWithSecret(sign) => format!("signing IO tokens with secret generation {}", sign.key_id),
+        Body::DropSecret(drop) => format!("dropping secret generation {}", drop.key_id),
+        Body::JudgeDisk(judge) if judge.why.is_empty() => format!("device {} is no longer slow", judge.device_id),
+        Body::JudgeDisk(judge) => format!("device {} is slow: {}", judge.device_id, judge.why),
+        Body::JudgeClock(judge) => format!("recording clock skew changes of {} components", judge.verdicts.len()),
+        Body::JudgeRoom(judge) => format!("recording capacity changes of {} pools", judge.pools.len()),
+        Body::JudgeReach(judge) => format!("recording server reachability changes of {} clients", judge.clients.len()),
+        Body::SetStatuses(set) => format!("recording status changes of {} components", set.entries.len()),
+        Body::BeginLeadership(_) => "recording a new leadership mark".to_owned(),
+        _ => "reconciler command".to_owned(),
+    }
+}

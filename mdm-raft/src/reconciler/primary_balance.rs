@@ -1,0 +1,179 @@
+//! Rebalances primaries. A device that is new, or back after a failure, restart or maintenance, starts without any.
+//!
+//! Each poll plans from the state, plus how long this leader has seen each device up. A device gets primaries only
+//! after a waiting time that grows with its server's failures in the last hour. An imbalance of one is tolerated and
+//! plans converge, so primaries never oscillate. Moving primaries off servers that clients cannot reach takes priority
+//! (`client_reachability`). Each move pauses its placement group (PG) while leases are handed back, so only a few move
+//! at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Member, PoolId, Revision};
+
+use super::{client_reachability::Reachability, drain_and_rebalance::PoolShape};
+use crate::{
+    command::{Body, proto},
+    placement::{self, ReplicaSet, UnreachableCounts},
+    raft::RaftGroup,
+    state::{
+        State,
+        model::{Device, Pg, Pool, Setting},
+    },
+};
+
+/// The maximum number of primary moves per pool and poll, or one in `MOVE_FRACTION_DIVISOR` of its PGs if that is more.
+const MAX_MOVES_PER_POLL: usize = 16;
+const MOVE_FRACTION_DIVISOR: usize = 32;
+
+/// The planning state that a leader keeps between polls.
+#[derive(Debug, Default)]
+pub(crate) struct BalancerState {
+    /// Since when each device has been up in its current incarnation.
+    up_since: BTreeMap<DeviceId, (Incarnation, LogTime)>,
+    /// The devices that were eligible for new primaries at the last poll.
+    eligible: BTreeSet<DeviceId>,
+    /// The pools whose primaries are balanced, with the revision of their last PG change.
+    primaries_balanced: BTreeMap<PoolId, Revision>,
+    /// The pools whose replicas are balanced, with their shape at that time.
+    replicas_balanced: BTreeMap<PoolId, PoolShape>,
+    /// Servers that clients cannot reach.
+    reachability: Reachability,
+}
+
+impl BalancerState {
+    /// Returns the devices that have been up long enough to receive primaries or replicas.
+    pub(crate) fn stable_devices(&mut self, state: &State, now: LogTime) -> BTreeSet<DeviceId> {
+        let serves = |device: &&Device| device.alive && !state.is_in_maintenance(device.sds);
+        self.up_since
+            .retain(|id, (life, _)| state.device(*id).filter(serves).is_some_and(|device| device.incarnation == *life));
+        let wait = state.settings().get(Setting::LeadReturn);
+        let settled = |device: &&Device| {
+            let (_, since) = *self.up_since.entry(device.id).or_insert((device.incarnation, now));
+            let stayed = now.get().saturating_sub(since.get());
+            stayed >= wait.saturating_mul(1 + u64::from(state.sds_failure_counts(device.sds)[1]))
+        };
+        state.all_devices().filter(serves).filter(settled).map(|device| device.id).collect()
+    }
+
+    /// Returns whether the device had been up long enough at the last poll.
+    pub(super) fn is_stable(&self, device: DeviceId) -> bool {
+        self.eligible.contains(&device)
+    }
+
+    /// Returns whether the pool's replicas are known to be balanced for this shape.
+    pub(super) fn is_balanced(&self, pool: PoolId, shape: &PoolShape) -> bool {
+        self.replicas_balanced.get(&pool) == Some(shape)
+    }
+
+    pub(crate) fn mark_balanced(&mut self, pool: PoolId, shape: PoolShape) {
+        self.replicas_balanced.insert(pool, shape);
+    }
+
+    /// Refreshes device eligibility and reachability. A change to either invalidates the cached primary balance.
+    pub(crate) fn refresh(&mut self, state: &State, now: LogTime) {
+        let eligible = self.stable_devices(state, now);
+        if eligible != self.eligible {
+            self.primaries_balanced.clear();
+            self.eligible = eligible;
+        }
+        if self.reachability.refresh(state, now) {
+            self.primaries_balanced.clear();
+        }
+    }
+
+    /// Returns the primary moves to propose now.
+    pub(crate) fn commands(&mut self, state: &State, now: LogTime) -> Vec<Body> {
+        self.refresh(state, now);
+        if state.is_recovering() || state.eviction_hold().is_some_and(|hold| hold.is_recent(now)) {
+            return Vec::new();
+        }
+        let mut commands = Vec::new();
+        // L4: moving a primary voids a barrier attempt, so wait for a pause between attempts.
+        for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.has_running_barrier(pool.id))
+        {
+            let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
+            if self.primaries_balanced.get(&pool.id) == Some(&changed) {
+                continue;
+            }
+            let missed = self.reachability.unreachable_counts(state, pool.id);
+            let (moves, into_reach) = match reachability_moves(state, pool, &missed) {
+                moves if moves.is_empty() => (balancing_moves(state, pool, &self.eligible, &missed), false),
+                moves => (moves, true),
+            };
+            if moves.is_empty() {
+                self.primaries_balanced.insert(pool.id, changed);
+                continue;
+            }
+            commands.push(Body::MoveLeads(proto::MoveLeads { pool_id: pool.id.get(), moves, into_reach }));
+        }
+        commands
+    }
+}
+
+fn balancing_moves(
+    state: &State,
+    pool: &Pool,
+    eligible: &BTreeSet<DeviceId>,
+    missed: &UnreachableCounts,
+) -> Vec<proto::LeadMove> {
+    let missing = |device: &DeviceId| missed.get(device).copied().unwrap_or_default();
+    plan(state, pool, placement::balance_primaries, |pg| {
+        let mut copies = primary_candidates(state, pg, eligible);
+        // Never move a primary, just for balance, to a device that fewer clients can reach.
+        let most = copies.first().map_or_else(Default::default, missing);
+        copies.retain(|device| missing(device) <= most);
+        copies
+    })
+}
+
+/// Plans moves of primaries to servers that clients can reach. IO is at stake, so this waits neither for resyncs nor
+/// for device uptime.
+fn reachability_moves(state: &State, pool: &Pool, missed: &UnreachableCounts) -> Vec<proto::LeadMove> {
+    if missed.is_empty() {
+        return Vec::new();
+    }
+    let in_reach = |groups: &[ReplicaSet], most| placement::reachable_primaries(groups, missed, most);
+    plan(state, pool, in_reach, |pg| {
+        let serves = |member: &&Member| {
+            state.is_alive(member) && !state.is_in_maintenance(member.sds) && !state.is_draining(member.device)
+        };
+        let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != pg.config.primary);
+        pg.config.primary.into_iter().chain(others.filter(serves).map(|member| member.device)).collect()
+    })
+}
+
+/// Runs `plan` over the PGs that have a primary. `copies` lists a PG's primary, followed by the candidates to replace
+/// it.
+fn plan(
+    state: &State,
+    pool: &Pool,
+    plan: impl Fn(&[ReplicaSet], usize) -> Vec<(usize, DeviceId)>,
+    copies: impl Fn(&Pg) -> ReplicaSet,
+) -> Vec<proto::LeadMove> {
+    let pgs: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| pg.config.primary.is_some()).collect();
+    let groups: Vec<ReplicaSet> = pgs.iter().map(|pg| copies(pg)).collect();
+    let most = MAX_MOVES_PER_POLL.max(pgs.len() / MOVE_FRACTION_DIVISOR);
+    let step = |(at, to): (usize, DeviceId)| proto::LeadMove {
+        index: pgs[at].id.index.get(),
+        expected_epoch: pgs[at].config.epoch.get(),
+        to_device_id: to.get(),
+    };
+    plan(&groups, most).into_iter().map(step).collect()
+}
+
+/// Returns a PG's primary, followed by the candidates to replace it. There are none during a resync, which a move would
+/// restart.
+fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> ReplicaSet {
+    let primary = pg.config.primary;
+    let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
+    let takes = |device: &DeviceId| {
+        eligible.contains(device) && !state.is_draining(*device) && state.joiners(pg).next().is_none()
+    };
+    primary.into_iter().chain(others.map(|member| member.device).filter(takes)).collect()
+}
+
+/// Returns the primary moves to propose now.
+pub(super) fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
+    let now = group.log_time();
+    group.read_stale(|state| balancer.commands(state, now)).1
+}

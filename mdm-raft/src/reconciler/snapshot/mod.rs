@@ -1,0 +1,4 @@
+//! The leader's decisions about snapshot barriers and snapshot schedules.
+
+pub mod barrier;
+pub mod schedules;

@@ -1,0 +1,364 @@
+//! Runs one schedule: begins a run at each tick, retries until every volume has its snapshot, and then deletes the surplus.
+//!
+//! A run is one `RunTick` where that command does the right thing. Otherwise the run is recorded in the ledger first, and carried out
+//! with `BeginCut` and `DeleteSnapshots`: after an outage, for a calendar, for a volume that has to wait, and where `RunTick` would
+//! delete too much. A new leader resumes a recorded run, and the names of its snapshots keep it from being taken twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::ids::{PoolId, VolumeId};
+
+use super::{
+    Clocks, RunHistory, retention, run_history,
+    timetable::{self, MINUTE_MS, Slot, Timetable},
+};
+use crate::{
+    command::{Body, proto},
+    state::{
+        SnapshotObstacle, State,
+        limits::MAX_SNAPSHOTS_PER_VOLUME,
+        model::{Minute, Policy, Volume},
+    },
+};
+
+/// Begins the text of every [`Failure`].
+pub const FAILURE_PREFIX: &str = "scheduled snapshots are missing: ";
+/// A run that is late for a cause that may pass is reported after this long. Servers start sooner.
+const GRACE_MS: u64 = 30_000;
+/// How long the other volumes wait for one that is in another cut, so that they stay one group.
+const GROUP_WAIT_MS: u64 = 10_000;
+/// Between two cuts of one run, and after a refused command. A volume cannot be resized or deleted during a cut.
+const RETRY_MS: u64 = 10_000;
+/// Between two checks of a run that is stuck, each of which goes over all volumes.
+const RECHECK_MS: u64 = 1_000;
+/// Snapshots in one `DeleteSnapshots`, far below the size limit of a command.
+const MAX_DELETED: usize = 512;
+/// Snapshots with a level of their own in one ledger, which must leave room for 125 runs. Further ones get the level of their run.
+const MAX_OWN_LEVELS: usize = 48;
+
+/// Why a schedule does not keep its promise.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Failure {
+    /// A sentence with cause and remedy.
+    pub why: String,
+    /// The volumes that lack their snapshot.
+    pub volumes: Vec<String>,
+}
+
+/// What one leadership knows of one schedule. Times are log time.
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    /// The `RunTick` whose outcome is awaited.
+    tick: Option<Minute>,
+    /// Volumes that have had the snapshot of the present run. One that a user deletes or renames is not taken again.
+    taken: BTreeSet<VolumeId>,
+    /// Since when some volume has lacked a snapshot that is due.
+    late_since_ms: Option<u64>,
+    next_barrier_ms: u64,
+    next_step_ms: u64,
+    failure: Option<Failure>,
+    /// The schedule time of the present run, and of the last one that failed. A run gets one event about its failure.
+    due_ms: u64,
+    failed_ms: Option<u64>,
+    is_event_owed: bool,
+}
+
+/// What a step decides by.
+struct StepContext<'a> {
+    state: &'a State,
+    policy: &'a Policy,
+    history: RunHistory,
+    timetable: Timetable,
+    clocks: Clocks,
+}
+
+impl Scheduler {
+    /// The next command, if there is one. The caller waits for its outcome before the next step.
+    pub fn step(&mut self, state: &State, policy: &Policy, clocks: Clocks) -> Option<Body> {
+        if state.is_recovering() {
+            return None;
+        }
+        if let Some(failure) = self.failure.as_ref().filter(|_| std::mem::take(&mut self.is_event_owed)) {
+            return Some(failure_event(policy, failure));
+        }
+        if clocks.log.get() < self.next_step_ms {
+            return None;
+        }
+        let history = RunHistory::load(state, policy);
+        // A schedule whose users have taken all its labels still runs, by `RunTick` and log time.
+        if history.origin_ms.is_none() && run_history::has_free_label(state, policy) {
+            let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
+            return RunHistory { origin_ms: Some(origin_now(clocks)), since_ms, ..history }.save(state, policy);
+        }
+        let origin_ms = history.origin_ms.unwrap_or_else(|| origin_now(clocks));
+        let timetable = Timetable::new(policy, origin_ms).map_err(|why| self.handle_rejection(&why, clocks)).ok()?;
+        let (now_ms, reached_ms) = (timetable.now(clocks), history.due_ms.max(history.since_ms));
+        if now_ms + MINUTE_MS < reached_ms {
+            // The wall clock was set back. Without a new origin the schedule would pause for as long.
+            return RunHistory { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..history }
+                .save(state, policy);
+        }
+        let view = StepContext { state, policy, history, timetable, clocks };
+        let slot = Some(view.timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &view.history));
+        self.tick = retention::open_tick(state, policy).or(self.tick.filter(|minute| *minute == policy.last));
+        let recorded = Some(view.history.number).filter(|number| *number != view.history.done);
+        match (self.tick.map(|minute| minute.0).or(recorded), slot) {
+            (Some(number), _) => self.resume(&view, number, slot),
+            (None, Some(slot)) => self.begin(&view, slot),
+            (None, None) => {
+                self.complete();
+                None
+            }
+        }
+    }
+
+    /// The last command was refused.
+    pub fn handle_rejection(&mut self, why: &str, clocks: Clocks) {
+        self.next_step_ms = clocks.log.get() + RETRY_MS;
+        self.fail(Failure { why: format!("{FAILURE_PREFIX}{why}"), volumes: Vec::new() });
+    }
+
+    /// Why snapshots that are due are missing, if they are.
+    pub const fn failure(&self) -> Option<&Failure> {
+        self.failure.as_ref()
+    }
+
+    /// Whether a volume lacks a snapshot that is due.
+    pub const fn is_late(&self) -> bool {
+        self.late_since_ms.is_some()
+    }
+
+    fn begin(&mut self, view: &StepContext<'_>, slot: Slot) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *view;
+        (self.tick, self.next_barrier_ms, self.due_ms) = (None, 0, slot.at_ms);
+        self.taken.clear();
+        let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
+        let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&view.full_name(it, number)).is_none());
+        let number = ((slot.at_ms / MINUTE_MS).max(history.number + 1)..).find(|number| is_free(*number))?;
+        let handled = view.timetable.latest(handled_ms(policy, history));
+        let of_schedule = timetable::level(&policy.keep, handled.index, slot.index);
+        let level_of = |volume: &&Volume| view.missed_level(volume, slot).max(of_schedule);
+        let levels: Vec<usize> = volumes.iter().map(level_of).collect();
+
+        let minute = Minute(number);
+        let suits = |volume: &&Volume| {
+            state.snapshot_obstacle(volume, &view.name(number)).is_none()
+                && !retention::tick_deletes_too_much(state, policy, history, minute, volume)
+        };
+        let is_ordinary = policy.calendar.is_none()
+            && history.number == history.done
+            && policy.due(Minute::containing(clocks.log)) == Some(minute)
+            && slot.at_ms == number * MINUTE_MS
+            && levels.iter().all(|level| *level == policy.level(minute));
+        if is_ordinary && volumes.iter().all(suits) {
+            self.tick = Some(minute);
+            return Some(Body::RunTick(proto::RunTick { policy_id: policy.id.0, minute: number }));
+        }
+
+        let mut history = RunHistory { due_ms: slot.at_ms, number, ..history.clone() };
+        // A volume that has missed more gets its own level when it is taken.
+        history.levels.insert((number, None), levels.into_iter().min().unwrap_or(0));
+        retention::pin_levels(state, policy, &mut history);
+        history.save(state, policy)
+    }
+
+    /// Goes on with run `number`. A tick that has become due since replaces it.
+    fn resume(&mut self, view: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *view;
+        let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
+        let has_it = |volume: &&&Volume| state.volume_by_name(&view.full_name(volume, number)).is_some();
+        self.taken.extend(volumes.iter().filter(has_it).map(|volume| volume.id));
+        if let Some(delete) = self.delete_surplus(view, &volumes) {
+            return Some(delete);
+        }
+        let missing: Vec<&Volume> = volumes.into_iter().filter(|volume| !self.taken.contains(&volume.id)).collect();
+        if missing.is_empty() {
+            self.complete();
+            return RunHistory { done: history.number, ..history.clone() }.save(state, policy);
+        }
+        let now_ms = clocks.log.get();
+        let late_ms = now_ms.saturating_sub(*self.late_since_ms.get_or_insert(now_ms));
+        let is_being_taken = |volume: &&Volume| {
+            let (barrier, name) =
+                (volume.barrier.and_then(|barrier| state.barrier(barrier)), view.full_name(volume, number));
+            barrier.is_some_and(|barrier| barrier.volumes.iter().any(|one| one.name == name))
+        };
+        if missing.iter().any(is_being_taken) {
+            self.next_barrier_ms = now_ms + RETRY_MS;
+            if self.failure.is_none() && late_ms >= GRACE_MS {
+                self.fail(failure(&missing, None));
+            }
+            return None;
+        }
+        if self.tick.take().is_some() {
+            // From here on the run must outlive this leadership.
+            let mut history = RunHistory { due_ms: number * MINUTE_MS, number, ..history.clone() };
+            history.levels.entry((number, None)).or_insert_with(|| policy.level(Minute(number)));
+            return history.save(state, policy);
+        }
+        match newer {
+            Some(slot) => self.begin(view, slot),
+            None => self.take_snapshots(view, number, &missing, late_ms),
+        }
+    }
+
+    /// Begins the cut of the volumes that can be taken now, and notes why the others cannot.
+    fn take_snapshots(
+        &mut self,
+        view: &StepContext<'_>,
+        number: u64,
+        missing: &[&Volume],
+        late_ms: u64,
+    ) -> Option<Body> {
+        let (name, now_ms) = (view.name(number), view.clocks.log.get());
+        let (mut ready, mut blocked, mut pools) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for volume in missing {
+            let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(view.state, volume.pool));
+            match view.state.snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
+                Some(obstacle) => blocked.push((*volume, obstacle)),
+                None => ready.push(*volume),
+            }
+        }
+        let waits_for_group = late_ms < GROUP_WAIT_MS && missing.iter().any(|volume| volume.barrier.is_some());
+        if !ready.is_empty() && now_ms >= self.next_barrier_ms && !waits_for_group {
+            if let Some(record) = view.record_own_levels(number, &ready) {
+                return Some(record);
+            }
+            self.next_barrier_ms = now_ms + RECHECK_MS;
+            let target = |volume: &&Volume| proto::CutTarget { volume: volume.name.clone(), name: name.clone() };
+            let (purpose, targets) = (proto::CutPurpose::Snapshots.into(), ready.iter().map(target).collect());
+            return Some(Body::BeginCut(proto::BeginCut { purpose, targets, options: None }));
+        }
+        blocked.sort_by_key(|(_, obstacle)| !obstacle.is_persistent);
+        let worst = blocked.first().map(|(volume, obstacle)| (*volume, obstacle));
+        if late_ms >= GRACE_MS || worst.is_some_and(|(_, obstacle)| obstacle.is_persistent) {
+            self.fail(failure(missing, worst));
+            self.next_step_ms = now_ms + RECHECK_MS;
+        }
+        None
+    }
+
+    /// Old snapshots go only once the new one exists, unless they leave no room for it.
+    fn delete_surplus(&self, view: &StepContext<'_>, volumes: &[&Volume]) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *view;
+        let is_full = |volume: &Volume| state.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
+        let snapshots: Vec<String> = volumes
+            .iter()
+            .filter(|volume| self.taken.contains(&volume.id) || is_full(volume))
+            .flat_map(|volume| {
+                retention::surplus(&retention::retained(state, policy, history, volume), &policy.keep, None)
+            })
+            .filter(|snapshot| state.is_prunable(clocks.log, clocks.wall_ms, snapshot))
+            .map(|snapshot| snapshot.name.clone())
+            .take(MAX_DELETED)
+            .collect();
+        (!snapshots.is_empty()).then_some(Body::DeleteSnapshots(proto::DeleteSnapshots { snapshots, cut_id: 0 }))
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        self.failure = Some(failure);
+        self.is_event_owed |= self.failed_ms.replace(self.due_ms) != Some(self.due_ms);
+    }
+
+    fn complete(&mut self) {
+        (self.tick, self.late_since_ms, self.failure) = (None, None, None);
+    }
+}
+
+impl StepContext<'_> {
+    /// The highest level whose period has begun between the volume's newest snapshot and `slot`.
+    fn missed_level(&self, volume: &Volume, slot: Slot) -> usize {
+        retention::retained(self.state, self.policy, &self.history, volume).first().map_or(0, |newest| {
+            let taken = self.timetable.latest(newest.number.saturating_add(1).saturating_mul(MINUTE_MS) - 1);
+            timetable::level(&self.policy.keep, taken.index, slot.index)
+        })
+    }
+
+    /// The command that gives those of `volumes` their level that have missed a higher one than the run has.
+    fn record_own_levels(&self, number: u64, volumes: &[&Volume]) -> Option<Body> {
+        let (mut ledger, slot) = (self.history.clone(), self.timetable.latest(self.history.due_ms));
+        let used = ledger.levels.keys().filter(|(_, volume)| volume.is_some()).count();
+        let missed = volumes.iter().map(|volume| (volume.id, self.missed_level(volume, slot)));
+        let higher = missed.filter(|(id, level)| self.history.level(number, *id).is_some_and(|run| *level > run));
+        ledger.levels.extend(higher.take(MAX_OWN_LEVELS.saturating_sub(used)).map(|(id, it)| ((number, Some(id)), it)));
+        ledger.fits().then(|| ledger.save(self.state, self.policy)).flatten()
+    }
+
+    fn name(&self, number: u64) -> String {
+        format!("{}.{number}", self.policy.name)
+    }
+
+    fn full_name(&self, volume: &Volume, number: u64) -> String {
+        format!("{}@{}", volume.name, self.name(number))
+    }
+}
+
+/// Until the next snapshots of a schedule are due.
+pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
+    let ledger = RunHistory::load(state, policy);
+    let Ok(timetable) = Timetable::new(policy, ledger.origin_ms.unwrap_or_else(|| origin_now(clocks))) else {
+        return 0;
+    };
+    let now_ms = timetable.now(clocks);
+    let is_due = ledger.origin_ms.is_some() && timetable.latest(now_ms).at_ms > handled_ms(policy, &ledger);
+    if is_due { 0 } else { timetable.next(now_ms) - now_ms }
+}
+
+/// The command that must precede the change of a schedule from `old` to `new`, so that its snapshots keep their levels.
+///
+/// # Errors
+/// If the levels do not fit into the ledger. The change would then delete snapshots that no preview has named.
+pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks) -> Result<Option<Body>, String> {
+    let mut ledger = RunHistory::load(state, old);
+    if (old.every_minutes, &old.keep) != (new.every_minutes, &new.keep) {
+        retention::pin_levels(state, old, &mut ledger);
+    }
+    if new.calendar.is_some() && (old.every_minutes, &old.calendar) != (new.every_minutes, &new.calendar) {
+        ledger.since_ms = ledger.origin_ms.map_or(0, |origin_ms| clocks.wall_ms.saturating_sub(origin_ms));
+    }
+    if !ledger.fits() {
+        let remedy = "delete old snapshots, or unassign volumes that have had no recent snapshot";
+        return Err(format!(
+            "cannot change schedule {}: its snapshots span too many runs to record their retention levels; \
+                 {remedy}",
+            old.name
+        ));
+    }
+    Ok(ledger.save(state, old))
+}
+
+fn origin_now(clocks: Clocks) -> u64 {
+    clocks.wall_ms.saturating_sub(clocks.log.get())
+}
+
+/// Ticks up to this schedule time have run, or are older than the schedule.
+fn handled_ms(policy: &Policy, ledger: &RunHistory) -> u64 {
+    ledger.due_ms.max(if policy.calendar.is_some() { ledger.since_ms } else { policy.last.0 * MINUTE_MS })
+}
+
+/// A cut in such a pool would fail, and with it the snapshots of the volumes in other pools.
+fn pool_obstacle(state: &State, pool: PoolId) -> Option<SnapshotObstacle> {
+    let pool = state.pool(pool).filter(|pool| state.usage_of(pool).unavailable > 0)?;
+    let why = format!("pool {} has unavailable placement groups; start its servers", pool.name);
+    Some(SnapshotObstacle { why, is_persistent: false })
+}
+
+fn failure(missing: &[&Volume], worst: Option<(&Volume, &SnapshotObstacle)>) -> Failure {
+    let volumes: Vec<String> = missing.iter().map(|volume| volume.name.clone()).collect();
+    let (volume, cause) = match worst {
+        Some((volume, obstacle)) => (volume.name.as_str(), obstacle.why.as_str()),
+        None => (
+            volumes.first().map_or("", String::as_str),
+            "the storage servers have not completed its snapshot; see `pflex event list` for the cause",
+        ),
+    };
+    let others = if volumes.len() > 1 { format!(" (one of {} volumes)", volumes.len()) } else { String::new() };
+    Failure { why: format!("{FAILURE_PREFIX}volume {volume}{others}: {cause}"), volumes }
+}
+
+/// `NoteRefusals` is the only command of release 0.3.0 that leaves a warning with free text. `api::snapshot::schedules`
+/// gives it its kind.
+fn failure_event(policy: &Policy, failure: &Failure) -> Body {
+    let caller = proto::RefusedCaller { who: format!("schedule {}", policy.name), what: failure.why.clone(), times: 1 };
+    Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller] })
+}

@@ -1,0 +1,357 @@
+//! The cluster's certificate authority (CA), and the single-use join tokens with which processes enter the cluster.
+
+use pflex_common::certificate::ProcessRole;
+use pflex_common::display::format_ms;
+use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
+
+use crate::{
+    command::{Answer, ErrorCode, proto},
+    state::{
+        State,
+        apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
+        auth::join_token::JoinApplicant,
+        limits::{
+            CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES,
+            MAX_TRUSTED_CAS,
+        },
+        model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
+        rows::cluster::ConfigRow,
+    },
+};
+
+/// Name of the protection domain that is created at bootstrap.
+const FIRST_DOMAIN: &str = "default";
+
+impl State {
+    /// Creates the administrator, CA and default domain of a cluster that is secured from bootstrap.
+    pub(in crate::state::apply) fn bootstrap_secured(
+        &mut self,
+        context: Context,
+        founding: &proto::Founding,
+    ) -> Result<(), CommandRejection> {
+        let missing = || validate::invalid("cluster", "a secured bootstrap needs a certificate authority");
+        let create = proto::CreateUser {
+            name: founding.user.clone(),
+            role: proto::Role::Admin.into(),
+            password_hash: founding.password_hash.clone(),
+        };
+        // Validate first: a command must not be rejected after it has changed the state.
+        let authority = founding.authority.as_ref().ok_or_else(missing)?;
+        self.check_next_ca(authority)?;
+        self.create_user(context, &create)?;
+        self.create_ca(context, authority)?;
+        self.create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
+        Ok(())
+    }
+
+    /// Installs a new signing CA. Earlier CAs stay trusted, and the oldest is dropped when there are too many.
+    pub(in crate::state::apply) fn create_ca(&mut self, context: Context, make: &proto::MakeAuthority) -> Effect {
+        self.check_next_ca(make)?;
+        self.check_oldest_ca_droppable(context)?;
+        let generation = CaGeneration(make.generation);
+        let (certificate, created_at_ms) = (make.certificate.clone(), context.wall_time_ms);
+        let before: Vec<CaGeneration> = self.authorities.values().map(|authority| authority.generation).collect();
+        // Earlier CAs no longer sign, so delete their keys to limit what a copy of the state exposes.
+        let keys = before.iter().filter(|old| self.authority_keys.contains(**old)).copied().collect::<Vec<_>>();
+        keys.into_iter().for_each(|old| drop(self.authority_keys.remove(old)));
+        let too_many = (before.len() + 1).saturating_sub(MAX_TRUSTED_CAS);
+        before.into_iter().take(too_many).for_each(|old| drop(self.authorities.remove(old)));
+        let (cross_signed, since) = (make.between.clone(), context.log_time);
+        self.authorities.put(TrustedCa { generation, certificate, cross_signed, created_at_ms, since });
+        self.authority_keys.put(CaKey { generation, key: make.key.clone() });
+        done(u64::from(make.generation))
+    }
+
+    /// Rejects a rotation that would drop the oldest CA while processes may still depend on its certificates.
+    fn check_oldest_ca_droppable(&self, context: Context) -> Result<(), CommandRejection> {
+        let Some(newest) = self.authorities.values().next_back().filter(|_| self.authorities.len() >= MAX_TRUSTED_CAS)
+        else {
+            return Ok(());
+        };
+        match overlap_left_ms(newest.since, context) {
+            0 => Ok(()),
+            left => {
+                let what = format!(
+                    "the maximum of {MAX_TRUSTED_CAS} CAs are trusted, and processes may still depend on the \
+                         oldest; try again in {}",
+                    format_ms(left.next_multiple_of(60_000))
+                );
+                Err(CommandRejection::new(ErrorCode::Precondition, "authority", what))
+            }
+        }
+    }
+
+    fn check_next_ca(&self, make: &proto::MakeAuthority) -> Result<(), CommandRejection> {
+        let newest = self.authorities.values().next_back().map_or(0, |authority| authority.generation.0);
+        if newest.checked_add(1) != Some(make.generation) {
+            let what = format!("another rotation ran at the same time: the signing CA is now number {newest}");
+            return Err(CommandRejection::new(ErrorCode::Stale, "authority", what));
+        }
+        if make.certificate.is_empty()
+            || make.key.is_empty()
+            || make.certificate.len().max(make.key.len()) > MAX_TEXT_BYTES
+        {
+            return Err(validate::invalid(
+                "authority",
+                format!("the certificate and the key must each have 1 to {MAX_TEXT_BYTES} bytes"),
+            ));
+        }
+        if make.between.len() > MAX_CROSS_SIGNED_BYTES {
+            return Err(validate::limit("authority", MAX_CROSS_SIGNED_BYTES, "bytes of cross-signed certificates"));
+        }
+        Ok(())
+    }
+
+    pub(in crate::state::apply) fn create_ca_event(make: &proto::MakeAuthority) -> AuditEvent {
+        let what = format!("certificate authority {} now signs the certificates of all processes", make.generation);
+        AuditEvent::new("cluster.authority", "cluster", what)
+    }
+
+    /// Stops trusting a CA, which invalidates the certificates it issued. The signing CA cannot be dropped.
+    pub(in crate::state::apply) fn drop_ca(&mut self, context: Context, drop: &proto::DropAuthority) -> Effect {
+        let (generation, object) = (CaGeneration(drop.generation), format!("authority {}", drop.generation));
+        let newest = self.authorities.values().next_back().map(|newest| (newest.generation, newest.since));
+        let Some((newest, since)) = newest.filter(|_| self.authorities.contains(generation)) else {
+            let what = "no CA has this number; see `pflex cluster authority list`";
+            return Err(CommandRejection::new(ErrorCode::NotFound, object, what));
+        };
+        if newest == generation {
+            let what = "it is the signing CA; run `pflex cluster authority rotate` first";
+            return Err(CommandRejection::new(ErrorCode::InUse, object, what));
+        }
+        let left = overlap_left_ms(since, context);
+        if left > 0 && !drop.force {
+            let what = format!(
+                "some processes may not have a certificate from CA {} yet; try again in {}",
+                newest.0,
+                format_ms(left.next_multiple_of(60_000))
+            );
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
+        self.authorities.remove(generation);
+        done(u64::from(generation.0))
+    }
+
+    pub(in crate::state::apply) fn drop_ca_event(drop: &proto::DropAuthority) -> AuditEvent {
+        let what = format!("certificate authority {} is no longer trusted", drop.generation);
+        AuditEvent::new("cluster.authority", "cluster", what)
+    }
+
+    pub(in crate::state::apply) fn create_join_token(
+        &mut self,
+        context: Context,
+        create: &proto::CreateJoinToken,
+    ) -> Effect {
+        let part = part("join token", create.part())?;
+        let hash = hash(&create.hash)?;
+        let name = match (part, create.name.as_str()) {
+            (_, "") => String::new(),
+            (ProcessRole::Mdm, name) => {
+                self.mdm_named(name).ok_or_else(|| {
+                    let what = "no MDM has this name; for a new MDM, create the token without a name";
+                    CommandRejection::new(ErrorCode::NotFound, name, what)
+                })?;
+                name.to_owned()
+            }
+            (ProcessRole::Sds | ProcessRole::Sdc | ProcessRole::Mgmt, name) => validate::name(part.as_str(), name)?,
+        };
+        if part != ProcessRole::Sds && !(create.domain.is_empty() && create.fault_set.is_empty()) {
+            return Err(validate::invalid("join token", "only a server (sds) has a protection domain and a fault set"));
+        }
+        if !create.domain.is_empty() {
+            self.domain_or_only(&create.domain)?;
+        }
+        if !create.fault_set.is_empty() {
+            validate::name("fault-set", &create.fault_set)?;
+        }
+        if create.valid_ms == 0 || create.valid_ms > MAX_JOIN_TOKEN_MS {
+            let what = format!("its lifetime must be above 0 and at most {} days", MAX_JOIN_TOKEN_MS / 86_400_000);
+            return Err(validate::invalid("join token", what));
+        }
+        if self.authorities.is_empty() {
+            let what = "this cluster has no certificate authority; run `pflex cluster secure` first";
+            return Err(CommandRejection::new(ErrorCode::Precondition, "join token", what));
+        }
+        let is_over = |token: &&JoinToken| token.until <= context.log_time && token.console().is_none();
+        let over: Vec<JoinTokenId> = self.join_tokens.values().filter(is_over).map(|token| token.id).collect();
+        if self.join_tokens.len() - over.len() >= MAX_JOIN_TOKENS {
+            return Err(validate::limit("join token", MAX_JOIN_TOKENS, "join tokens"));
+        }
+        // Expired tokens are kept, so that a late joiner gets a precise error, until the table is full.
+        let spare = (self.join_tokens.len() + 1).saturating_sub(MAX_JOIN_TOKENS);
+        over.into_iter().take(spare).for_each(|id| drop(self.join_tokens.remove(id)));
+        let id = JoinTokenId(context.revision.get());
+        self.join_tokens.put(JoinToken {
+            id,
+            hash,
+            part,
+            name,
+            domain: create.domain.clone(),
+            fault_set: create.fault_set.clone(),
+            until: LogTime(context.log_time.get().saturating_add(create.valid_ms)),
+            created_at_ms: context.wall_time_ms,
+            used: None,
+        });
+        created(id.0, false)
+    }
+
+    pub(in crate::state::apply) fn create_join_token_event(create: &proto::CreateJoinToken) -> AuditEvent {
+        let word = ProcessRole::from_log(create.part()).map_or("process", ProcessRole::as_str);
+        let name = if create.name.is_empty() { String::new() } else { format!(" {}", create.name) };
+        AuditEvent::new("join-token.create", "cluster", format!("created a join token for {word}{name}"))
+    }
+
+    pub(in crate::state::apply) fn delete_join_token(&mut self, delete: &proto::DeleteJoinToken) -> Effect {
+        let id = JoinTokenId(delete.id);
+        if !self.join_tokens.contains(id) {
+            let what = "no join token has this id; see `pflex cluster join-token list`";
+            return Err(CommandRejection::new(ErrorCode::NotFound, format!("join token {}", id.0), what));
+        }
+        self.join_tokens.remove(id);
+        done(id.0)
+    }
+
+    pub(in crate::state::apply) fn delete_join_token_event() -> AuditEvent {
+        AuditEvent::new("join-token.delete", "cluster", "deleted a join token")
+    }
+
+    /// Admits a process in the role that its token grants. A retry by the same process changes nothing and gets the
+    /// same answer.
+    pub(in crate::state::apply) fn join(&mut self, context: Context, join: &proto::Join) -> Effect {
+        let part = part("join", join.part())?;
+        validate::text("join", "address", &join.from)?;
+        if join.public_key.is_empty() || join.public_key.len() > MAX_TEXT_BYTES {
+            return Err(validate::invalid("join", "it has no public key"));
+        }
+        let joiner =
+            JoinApplicant { token: (JoinTokenId(join.token), hash(&join.hash)?), part, public_key: &join.public_key };
+        let token = self.check_join_token(joiner, context.log_time);
+        let mut token =
+            token.map_err(|flaw| CommandRejection::new(ErrorCode::Precondition, "join", flaw.to_string()))?.clone();
+        if let Some(used) = &token.used {
+            return created(used.id, true);
+        }
+        let id = match part {
+            ProcessRole::Mdm if !token.name.is_empty() => {
+                self.mdm_named(&token.name).ok_or_else(|| validate::not_found("mdm", &token.name))?
+            }
+            ProcessRole::Mdm => self.join_as_mdm(join)?,
+            ProcessRole::Sds | ProcessRole::Sdc => self.join_as_component(&token, join)?,
+            ProcessRole::Mgmt => self.join_as_console(&mut token),
+        };
+        let used = Some(JoinUse { public_key: join.public_key.clone(), id });
+        self.join_tokens.put(JoinToken { used, ..token });
+        created(id, false)
+    }
+
+    pub(in crate::state::apply) fn join_event(&self, join: &proto::Join) -> AuditEvent {
+        let token = self.join_tokens.get(JoinTokenId(join.token));
+        let used = token.and_then(|token| Some((token.part, token.used.as_ref()?.id)));
+        let who = used.and_then(|(part, id)| Some(format!("{part} {}", self.part_name(part, id)?)));
+        let who = who.unwrap_or_else(|| "process".to_owned());
+        AuditEvent::new("component.join", who.clone(), format!("joined from {} with a token", join.from)).by(who)
+    }
+
+    /// Returns the id for a name such as `mdm1`, or `None` if that MDM is unknown or was removed.
+    fn mdm_named(&self, name: &str) -> Option<u64> {
+        let id: u64 = name.strip_prefix("mdm")?.parse().ok()?;
+        (self.knows_mdm(MdmId(id)) && !self.is_removed_mdm(MdmId(id))).then_some(id)
+    }
+
+    /// Binds a new MDM's id to its store (S18). The MDM becomes a Raft member once it runs.
+    fn join_as_mdm(&mut self, join: &proto::Join) -> Result<u64, CommandRejection> {
+        let missing = || validate::invalid("join", "an MDM needs an id and a store");
+        let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;
+        let store = StoreUuid::from_slice(&given.store).map_err(|_| missing())?;
+        let mut stores = self.mdm_stores();
+        if stores.insert(MdmId(given.id), store).is_some() {
+            return Err(CommandRejection::new(
+                ErrorCode::Stale,
+                format!("mdm {}", given.id),
+                "another MDM has just taken this id",
+            ));
+        }
+        if stores.len() > MAX_MDM_IDS {
+            return Err(validate::limit("mdm", MAX_MDM_IDS, "ids"));
+        }
+        self.config.put(ConfigRow::MdmStores(stores));
+        Ok(given.id)
+    }
+
+    /// Creates or finds the joining SDS or SDC. A name in the token may be that of an existing component, which then
+    /// gets a new certificate. A name chosen by the process must be new, or any token could impersonate any component.
+    fn join_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, CommandRejection> {
+        let if_not_exists = !token.name.is_empty();
+        let name = match (token.name.as_str(), join.name.as_str()) {
+            ("", "") => self.free_name(token.part),
+            ("", said) => said.to_owned(),
+            (given, _) => given.to_owned(),
+        };
+        let answer = if token.part == ProcessRole::Sds {
+            let (domain, fault_set) = (token.domain.clone(), token.fault_set.clone());
+            self.create_sds(&proto::CreateSds { name, domain, fault_set, if_not_exists })
+        } else {
+            self.create_sdc(&proto::CreateSdc { name, if_not_exists })
+        };
+        match answer {
+            Ok(Answer::Created(created)) => Ok(created.id),
+            Ok(_) => Err(CommandRejection::new(ErrorCode::Invalid, "join", "nothing was created")),
+            Err(refusal) if refusal.code == ErrorCode::AlreadyExists && !if_not_exists => {
+                let what = format!("{}; to replace that one, create the join token with `--name`", refusal.what);
+                Err(CommandRejection { what, ..refusal })
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Admits a console. If the token names an existing console, that one is replaced and its certificate becomes
+    /// invalid.
+    fn join_as_console(&mut self, token: &mut JoinToken) -> u64 {
+        if token.name.is_empty() {
+            token.name = self.free_name(ProcessRole::Mgmt);
+        } else if let Some(replaced) = self.console_named(&token.name) {
+            self.join_tokens.remove(replaced);
+        }
+        token.id.0
+    }
+
+    fn console_named(&self, name: &str) -> Option<JoinTokenId> {
+        self.join_tokens.values().find(|token| token.console() == Some(name)).map(|token| token.id)
+    }
+
+    /// Returns the first name such as `sds1` that is neither a current nor a former name.
+    fn free_name(&self, part: ProcessRole) -> String {
+        let is_free = |name: &String| match part {
+            ProcessRole::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),
+            ProcessRole::Sdc | ProcessRole::Mdm => {
+                self.sdc_by_name(name).is_none() && self.sdc_formerly(name).is_none()
+            }
+            ProcessRole::Mgmt => self.console_named(name).is_none(),
+        };
+        let names = (1_u64..).map(|n| format!("{part}{n}"));
+        names.into_iter().find(is_free).expect("the sequence of names is unbounded")
+    }
+}
+
+/// Returns the milliseconds until every running process has a certificate from the CA created at `since`.
+fn overlap_left_ms(since: LogTime, context: Context) -> u64 {
+    since.get().saturating_add(CA_OVERLAP_MS).saturating_sub(context.log_time.get())
+}
+
+trait FromLog: Sized {
+    fn from_log(part: proto::Part) -> Option<Self>;
+}
+
+impl FromLog for ProcessRole {
+    fn from_log(part: proto::Part) -> Option<Self> {
+        u32::try_from(i32::from(part)).ok().and_then(Self::from_code)
+    }
+}
+
+fn part(object: &str, part: proto::Part) -> Result<ProcessRole, CommandRejection> {
+    ProcessRole::from_log(part).ok_or_else(|| validate::invalid(object, "its type must be mdm, sds, sdc or mgmt"))
+}
+
+fn hash(bytes: &[u8]) -> Result<TokenHash, CommandRejection> {
+    bytes.try_into().map(TokenHash).map_err(|_| validate::invalid("join token", "its hash must have 32 bytes"))
+}

@@ -1,0 +1,296 @@
+//! Volume moves: a volume and its snapshots are copied into a new volume tree, in another pool or in the same one.
+//!
+//! Each copy round starts with a snapshot barrier and copies the layers that the barrier closed (L16). IO is held
+//! during the last round (L15), and one command then switches the volumes to the new tree. Until then they are complete
+//! in the old tree, so a move can be cancelled at any time. No other operation may change their layers during the move.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::{
+    ids::{ByteCount, PoolId, VolumeId, VtreeId},
+    tree::Move,
+};
+
+use crate::{
+    command::{
+        ErrorCode,
+        proto::{self, MoveStep},
+    },
+    state::{
+        State,
+        apply::{
+            CommandRejection, Context, Effect, audit::AuditEvent, created, done, snapshot::barrier::StagedBarrier,
+            validate,
+        },
+        model::{Barrier, BarrierPurpose, Device, Pool, Registration, Severity, Volume, VolumeTree},
+    },
+};
+
+/// The maximum number of concurrent moves. They share each device's copy capacity, so more would not finish sooner.
+const MAX_CONCURRENT_MOVES: usize = 16;
+
+impl State {
+    /// Returns the moves in progress, each with its source tree.
+    pub fn all_moves(&self) -> impl Iterator<Item = (&VolumeTree, &Move)> {
+        self.trees.values().filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
+    }
+
+    /// Returns the move that includes this volume, if any.
+    pub fn move_of(&self, volume: &Volume) -> Option<&Move> {
+        self.trees.get(volume.vtree)?.moving.as_ref().filter(|moving| moving.volumes.contains(&volume.id))
+    }
+
+    /// Returns the open snapshot barrier that starts the move's next round, if any.
+    pub fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
+        self.barriers.get(self.volumes.get(*moving.volumes.first()?)?.barrier?)
+    }
+
+    /// Starts a move. The result is the id of the target tree, or of the current tree if there is nothing to do.
+    pub(in crate::state::apply) fn begin_move(&mut self, context: Context, begin: &proto::BeginMove) -> Effect {
+        let volume = self.named_volume(&begin.volume)?;
+        let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
+        if volume.frozen || volume.name.contains('@') {
+            let what = "a snapshot moves with its volume; to move it alone, clone it and move the clone";
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
+        let pool = match self.pools.get(volume.pool) {
+            Some(own) if begin.pool.is_empty() => own,
+            Some(_) | None => self.named_pool(&begin.pool)?,
+        };
+        if let Some(moving) = self.move_of(volume).filter(|moving| moving.to_pool == pool.id) {
+            return created(moving.to_tree.get(), true);
+        }
+        let family = self.family_of(volume);
+        family.iter().try_for_each(|volume| self.check_no_open_barrier(volume))?;
+        let is_alone = family.len() == self.volumes_of_tree(tree).count();
+        if pool.id == volume.pool && (is_alone || !begin.pool.is_empty()) {
+            return created(tree.get(), true);
+        }
+        self.check_volume_can_move(volume, &family, pool)?;
+        let volumes: Vec<VolumeId> = family.iter().map(|volume| volume.id).collect();
+        self.check_clients_support_moves(&volumes)?;
+        let closed = family.iter().filter(|volume| volume.frozen).map(|volume| volume.head).collect();
+        let to_pool = pool.id;
+        self.begin_round_barrier(context, &volumes, false)?;
+        // Trees and volumes share one id space; no volume will get this id.
+        let to_tree = self.allocate_id(|counters| {
+            counters.volume = counters.volume.next();
+            VtreeId(counters.volume.get())
+        });
+        self.pools.update(to_pool, |pool| pool.used = true);
+        let moving = Move { to_tree, to_pool, volumes, round: 0, closed, copying: BTreeSet::new(), last: false };
+        self.trees.update(tree, |tree| tree.moving = Some(moving));
+        created(to_tree.get(), false)
+    }
+
+    /// Returns a volume with its snapshots and, recursively, their snapshots. Excludes clones.
+    pub(in crate::state) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
+        let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
+        // Iteration is in id order, so each snapshot comes after its source.
+        for other in self.volumes_of_tree(volume.vtree) {
+            if other.name.starts_with(&prefix) || family.iter().any(|member| other.snapshot_of == Some(member.id)) {
+                family.push(other);
+            }
+        }
+        family
+    }
+
+    fn check_volume_can_move(&self, volume: &Volume, family: &[&Volume], pool: &Pool) -> Result<(), CommandRejection> {
+        let object = format!("volume {}", volume.name);
+        if let Some(other) = self.trees.get(volume.vtree).and_then(|tree| tree.moving.as_ref()) {
+            let what = format!(
+                "it shares data with volume {}, which is being moved; try again when that move has finished",
+                self.name_of_move(other)
+            );
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
+        if self.all_moves().count() >= MAX_CONCURRENT_MOVES {
+            return Err(validate::limit(object, MAX_CONCURRENT_MOVES, "concurrent volume moves"));
+        }
+        if self.pgs_of(pool.id).next().is_none() {
+            let what = self.describe_unplaced(pool);
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
+        if pool.id != volume.pool {
+            let arriving = self.all_moves().filter(|(tree, moving)| moving.to_pool == pool.id && tree.pool != pool.id);
+            let arriving = arriving.flat_map(|(_, moving)| &moving.volumes).filter_map(|id| self.volumes.get(*id));
+            let bytes =
+                arriving.chain(family.iter().copied()).map(Volume::provisioned_bytes).fold(0, u64::saturating_add);
+            self.check_overcommit(&object, pool, ByteCount(bytes), ByteCount(0))?;
+        }
+        self.check_not_dormant(pool.id)?;
+        self.check_layer_support(pool.id)
+    }
+
+    /// Refuses volumes mapped to an older client, which would fail its requests in flight at the switchover.
+    fn check_clients_support_moves(&self, volumes: &[VolumeId]) -> Result<(), CommandRejection> {
+        for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
+            let sdc = self.sdcs.get(mapping.sdc);
+            if let Some(sdc) =
+                sdc.filter(|sdc| sdc.registration.as_ref().is_some_and(Registration::lacks_layer_support))
+            {
+                let what = format!(
+                    "it is mapped to client {}, whose release does not support volume moves; upgrade the \
+                         client, or unmap the volume",
+                    sdc.name
+                );
+                let object = format!("volume {}", self.name_of_volume(mapping.volume));
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_round_barrier(
+        &mut self,
+        context: Context,
+        volumes: &[VolumeId],
+        last: bool,
+    ) -> Result<(), CommandRejection> {
+        self.check_barriers_allowed()?;
+        let mut staged = StagedBarrier::new(BarrierPurpose::Move { last });
+        for volume in volumes.iter().filter_map(|id| self.volumes.get(*id)).filter(|volume| !volume.frozen) {
+            staged.add(self, volume, "")?;
+        }
+        self.commit_staged_barrier(context, staged);
+        Ok(())
+    }
+
+    /// Starts a move's next copy round after its barrier has finished.
+    pub(in crate::state::apply) fn begin_round(&mut self, barrier: &Barrier, last: bool) {
+        let Some(volume) = barrier.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
+        self.trees.update(volume.vtree, |tree| {
+            if let Some(moving) = &mut tree.moving {
+                moving.next_round(&tree.layers, barrier.volumes.iter().map(|one| one.from).collect(), last);
+            }
+        });
+    }
+
+    pub(in crate::state::apply) fn advance_move(&mut self, context: Context, advance: &proto::AdvanceMove) -> Effect {
+        let stale = || {
+            CommandRejection::new(
+                ErrorCode::Stale,
+                format!("move {}", advance.to_tree_id),
+                "the move is at a different step",
+            )
+        };
+        let is_there = |(_, moving): &(&VolumeTree, &Move)| {
+            (moving.to_tree.get(), moving.round) == (advance.to_tree_id, advance.round)
+                && self.barrier_of_move(moving).is_none()
+        };
+        let (tree, moving) = self.all_moves().find(is_there).ok_or_else(stale)?;
+        let (tree, moving) = (tree.clone(), moving.clone());
+        match (advance.step(), moving.last) {
+            (MoveStep::NextRound, false) => self.begin_round_barrier(context, &moving.volumes, false)?,
+            (MoveStep::LastRound, false) => self.begin_round_barrier(context, &moving.volumes, true)?,
+            (MoveStep::Resume, true) => {
+                self.trees.update(tree.id, |tree| tree.moving = Some(Move { last: false, ..moving }))
+            }
+            (MoveStep::Switch, true) => self.switch_trees(tree, &moving)?,
+            (MoveStep::Unspecified, _)
+            | (MoveStep::NextRound | MoveStep::LastRound, true)
+            | (MoveStep::Resume | MoveStep::Switch, false) => return Err(stale()),
+        }
+        done(advance.to_tree_id)
+    }
+
+    /// Switches the moved volumes to the new tree, which starts as a copy of the old one. Each tree then drops the
+    /// layers that only the other's volumes use.
+    fn switch_trees(&mut self, tree: VolumeTree, moving: &Move) -> Result<(), CommandRejection> {
+        self.check_clients_support_moves(&moving.volumes)?;
+        self.trees.update(tree.id, |tree| tree.moving = None);
+        self.trees.put(VolumeTree { id: moving.to_tree, pool: moving.to_pool, moving: None, ..tree });
+        for (nth, id) in moving.volumes.iter().enumerate() {
+            self.volumes.update(*id, |volume| {
+                (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
+                // A writable snapshot that moves without its source volume becomes an ordinary volume.
+                volume.snapshot_of = volume.snapshot_of.filter(|_| nth > 0);
+            });
+        }
+        Ok(())
+    }
+
+    pub(in crate::state::apply) fn abandon_move(&mut self, abandon: &proto::AbandonMove) -> Effect {
+        let to_tree = match abandon.to_tree_id {
+            0 => self.move_of(self.named_volume(&abandon.volume)?).map(|moving| moving.to_tree),
+            id => Some(VtreeId(id)),
+        };
+        let Some(tree) = self.all_moves().find(|(_, moving)| Some(moving.to_tree) == to_tree).map(|(tree, _)| tree.id)
+        else {
+            return Err(CommandRejection::new(
+                ErrorCode::Precondition,
+                format!("volume {}", abandon.volume),
+                "it is not being moved",
+            ));
+        };
+        self.drop_move(tree);
+        done(tree.get())
+    }
+
+    /// Cancels the move out of `tree` and its open barrier. The volumes keep their current head layers.
+    pub(in crate::state) fn drop_move(&mut self, tree: VtreeId) {
+        let barrier = self.trees.get(tree).and_then(|tree| self.barrier_of_move(tree.moving.as_ref()?)).cloned();
+        if let Some(barrier) = barrier {
+            barrier.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.barrier = None));
+            self.barriers.remove(barrier.id);
+        }
+        self.trees.update(tree, |tree| tree.moving = None);
+    }
+
+    /// Cancels moves into pools in which the current command discards acknowledged writes (S12, S26). Blocks that were
+    /// already copied may be among those, so the volumes would arrive with holes.
+    pub(in crate::state) fn drop_damaged_moves(&mut self) {
+        let forced = self.pgs.changes().filter(|(_, before, now)| {
+            before.zip(*now).is_some_and(|(before, now)| now.forced && now.config.epoch != before.config.epoch)
+        });
+        let is_reset = |device: Option<&Device>| {
+            device
+                .and_then(|device| device.refused.as_ref())
+                .is_some_and(|refused| refused.discard_approved || refused.use_older_files)
+        };
+        let reset = self.devices.changes().filter(|(_, before, now)| is_reset(*now) && !is_reset(*before));
+        let pools: BTreeSet<PoolId> =
+            forced.map(|(pg, ..)| pg.pool).chain(reset.filter_map(|(.., now)| now?.pool)).collect();
+        for pool in pools {
+            let damaged: Vec<VtreeId> =
+                self.all_moves().filter(|(_, moving)| moving.to_pool == pool).map(|(tree, _)| tree.id).collect();
+            damaged.into_iter().for_each(|tree| self.drop_move(tree));
+        }
+    }
+
+    pub(in crate::state::apply) fn check_not_moving(&self, volume: &Volume) -> Result<(), CommandRejection> {
+        let Some(moving) = self.move_of(volume) else { return Ok(()) };
+        let what = format!(
+            "it is being moved; wait for the move, or cancel it with `pflex volume move {} --cancel`",
+            self.name_of_move(moving)
+        );
+        Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
+    }
+
+    pub(in crate::state::apply) fn name_of_move(&self, moving: &Move) -> &str {
+        moving.volumes.first().map_or("", |volume| self.name_of_volume(*volume))
+    }
+
+    /// Returns whether the current command ended a move's barrier, which produces no audit event.
+    pub(in crate::state::apply) fn has_ended_move_barrier(&self) -> bool {
+        self.barriers
+            .changes()
+            .any(|(_, before, _)| before.is_some_and(|barrier| matches!(barrier.purpose, BarrierPurpose::Move { .. })))
+    }
+
+    /// Builds the audit event for a move that the current command started, finished or abandoned. `abandoned` is the
+    /// reason.
+    pub(in crate::state::apply) fn volume_move_event(&self, abandoned: Option<&str>) -> Option<AuditEvent> {
+        let (moving, begins) = self.trees.changes().find_map(|(_, before, now)| {
+            let [before, now] = [before, now].map(|tree| tree.and_then(|tree| tree.moving.as_ref()));
+            Some((before.xor(now)?, now.is_some()))
+        })?;
+        let pool = &self.pools.get(moving.to_pool)?.name;
+        let audit_event = |what| AuditEvent::new("volume.move", format!("volume {}", self.name_of_move(moving)), what);
+        Some(match abandoned {
+            Some(why) => audit_event(format!("was not moved to pool {pool}: {why}")).with_severity(Severity::Warning),
+            None if begins => audit_event(format!("is being copied to pool {pool} with its snapshots")),
+            None => audit_event(format!("was moved to pool {pool}, and now shares data only with its own snapshots")),
+        })
+    }
+}

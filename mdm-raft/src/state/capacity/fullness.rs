@@ -1,0 +1,62 @@
+//! The fullness stages of a pool, and their messages. `capacity` computes how full a pool is.
+
+use pflex_common::display::size::format_size;
+
+use crate::state::{
+    Cause, PoolHeadroom, State,
+    model::{Fullness, FullnessWarning, Pool, Setting},
+};
+
+/// Hysteresis: usage must fall this many percentage points below a threshold before the level drops, so that it does
+/// not flap.
+const HYSTERESIS_PERCENT: u32 = 2;
+
+impl State {
+    /// Returns the pool's fullness level given the space `left`, or `None` if it is below all thresholds.
+    pub fn fullness_warning(&self, pool: &Pool, left: PoolHeadroom) -> Option<FullnessWarning> {
+        let PoolHeadroom { device, percent, writable } = left;
+        let limit = |setting| u32::try_from(self.settings().get(setting)).unwrap_or(100);
+        let stage = |percent: u32| match percent {
+            percent if percent >= 100 => Some(Fullness::Full),
+            percent if percent >= limit(Setting::PoolNearlyFull) => Some(Fullness::NearlyFull),
+            percent if percent >= limit(Setting::PoolFilling) => Some(Fullness::Filling),
+            _ => None,
+        };
+        let known = pool.fullness.map(|filling| filling.stage);
+        let now = stage(percent);
+        // Lower the level only if it would still be lower with `HYSTERESIS_PERCENT` more usage.
+        let stage = if now < known { stage(percent + HYSTERESIS_PERCENT).min(known) } else { now }?;
+        Some(FullnessWarning { stage, percent, device, writable })
+    }
+}
+
+impl FullnessWarning {
+    /// Returns the message for operators.
+    pub fn describe(&self) -> String {
+        let Self { stage, percent, device, writable } = self;
+        let help = "add devices, delete volumes or snapshots, or run fstrim on the clients";
+        let left = format_size(writable.get());
+        match stage {
+            Fullness::Filling | Fullness::NearlyFull => {
+                format!(
+                    "it is {percent} % full: {left} can be written before device {device} runs out of space; {help}"
+                )
+            }
+            Fullness::Full => {
+                format!(
+                    "it is full: device {device} is out of space, so writes that need new space wait and then \
+                         fail; {help}"
+                )
+            }
+        }
+    }
+}
+
+/// Returns the `pflex why` causes for a pool's logged fullness level and placement problem.
+pub(crate) fn capacity_causes(pool: &Pool) -> impl Iterator<Item = Cause> {
+    let words = [
+        pool.fullness.map(|filling| filling.describe()),
+        pool.placement_problem.map(|no_place| no_place.describe().to_owned()),
+    ];
+    words.into_iter().flatten().map(|words| Cause { what: format!("pool {}: {words}", pool.name), revision: None })
+}

@@ -1,0 +1,122 @@
+//! Records of issued IO tokens. The token that clients receive is signed from its record, outside the state machine.
+
+use pflex_proto::{
+    auth::io_token::Plan,
+    ids::{ByteCount, ByteOffset, KeyId, LogTime, ProcessId, SdcId, TokenId, VolumeEpoch, VolumeId},
+};
+use ring::digest;
+
+use crate::state::model::{Access, TokenMode};
+
+/// A SHA-256 of the token hash chain.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Link(pub [u8; 32]);
+
+/// The two ends of the token hash chain.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TokenChain {
+    /// The link before the oldest record, which is that of the last record dropped.
+    pub anchor: Link,
+    /// The link of the newest record.
+    pub head: Link,
+}
+
+impl TokenChain {
+    /// Verifies that `records`, oldest first, form this chain.
+    ///
+    /// # Errors
+    /// The id of the first record with a wrong link, or the id after the last record if the chain ends elsewhere.
+    pub fn verify<'a>(&self, records: impl IntoIterator<Item = &'a IoToken>) -> Result<(), TokenId> {
+        let (mut link, mut last) = (self.anchor, TokenId::default());
+        for token in records {
+            last = token.id;
+            if token.link != token.link_after(link) {
+                return Err(last);
+            }
+            link = token.link;
+        }
+        if link == self.head { Ok(()) } else { Err(last.next()) }
+    }
+}
+
+/// The usage of a token, as reported by SDSs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TokenUse {
+    /// Reads served.
+    pub reads: u64,
+    /// Writes served.
+    pub writes: u64,
+    /// Bytes read.
+    pub read_bytes: ByteCount,
+    /// Bytes written.
+    pub written_bytes: ByteCount,
+}
+
+/// An issued token.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct IoToken {
+    /// The token's id. Ids increase over time.
+    pub id: TokenId,
+    /// The secret that signs the token.
+    pub key: KeyId,
+    /// The client that the token was issued to.
+    pub sdc: SdcId,
+    /// The client process that the token was issued to (S9).
+    pub process: ProcessId,
+    /// The volume that the token grants access to.
+    pub volume: VolumeId,
+    /// The access mode.
+    pub access: Access,
+    /// Start of the covered byte range.
+    pub from: ByteOffset,
+    /// End of the covered byte range, exclusive.
+    pub to: ByteOffset,
+    /// The volume's epoch at issue. The token is revoked once the volume's epoch is higher.
+    pub volume_epoch: VolumeEpoch,
+    /// Issue time.
+    pub issued: LogTime,
+    /// Expiry time.
+    pub expires: LogTime,
+    /// Whether the token is valid for any IO or for one.
+    pub mode: TokenMode,
+    /// For a per-io token: the operation and device that it is bound to (S21).
+    pub plan: Option<Plan>,
+    /// Usage counters. They are not hashed into the chain, because they change.
+    pub used: TokenUse,
+    /// Chains this record to the one before.
+    pub link: Link,
+}
+
+impl IoToken {
+    /// Computes this record's link: SHA-256 over the previous link and all immutable fields.
+    pub fn link_after(&self, before: Link) -> Link {
+        let mut context = digest::Context::new(&digest::SHA256);
+        context.update(&before.0);
+        context.update(self.process.as_bytes());
+        for fact in [
+            self.id.get(),
+            u64::from(self.key.get()),
+            u64::from(self.sdc.get()),
+            self.volume.get(),
+            u64::from(self.access == Access::ReadWrite),
+            self.to.0,
+            self.volume_epoch.get(),
+            self.issued.get(),
+            self.expires.get(),
+            u64::from(self.mode == TokenMode::PerIo),
+        ] {
+            context.update(&fact.to_le_bytes());
+        }
+        if let Some(plan) = &self.plan {
+            let plan = [plan.device.get().into(), plan.incarnation.get(), plan.operation.get()];
+            plan.into_iter().for_each(|fact| context.update(&fact.to_le_bytes()));
+        }
+        // Hash `from` only when it matters, so that chains from before tokens had ranges still verify.
+        if self.plan.is_some() || self.from != ByteOffset(0) {
+            context.update(&self.from.0.to_le_bytes());
+        }
+        let mut link = Link::default();
+        link.0.copy_from_slice(context.finish().as_ref());
+        link
+    }
+}

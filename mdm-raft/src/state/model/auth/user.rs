@@ -1,0 +1,99 @@
+//! Users and their credentials.
+
+use std::fmt;
+
+use pflex_proto::{auth::roles::Role, ids::LogTime};
+
+/// A user's id: the revision that created the user. Never reused, even after a restore.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct UserId(pub u64);
+
+/// A user account.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct User {
+    /// The user's id.
+    pub id: UserId,
+    /// The unique login name.
+    pub name: String,
+    /// What the user may do.
+    pub role: Role,
+    /// The user can authenticate with neither password nor API key.
+    pub disabled: bool,
+    /// Creation time by wall clock, for display.
+    pub created_at_ms: u64,
+    /// Time of the last login by wall clock, for display; 0 if never.
+    pub last_login_at_ms: u64,
+}
+
+/// The argon2 hash of a user's password, as a PHC string. It has its own table because backups exclude it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Password {
+    /// The password's owner.
+    pub user: UserId,
+    /// The hash; never printed (I7).
+    pub hash: String,
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Password").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// SHA-256 of a token's random part, so that the token cannot be recovered from the state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TokenHash(pub [u8; 32]);
+
+/// A credential's id: the revision that created it. Bearer tokens contain this id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct CredentialId(pub u64);
+
+/// The stored record against which a bearer token is verified.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Credential {
+    /// The credential's id.
+    pub id: CredentialId,
+    /// The authenticated user; `None` for the owner of an MDM's host, who needs no account.
+    pub user: Option<UserId>,
+    /// Hash of the token that callers send.
+    pub hash: TokenHash,
+    /// When the token expires; `None` if it is valid until deleted.
+    pub until: Option<LogTime>,
+    /// Creation time by wall clock, for display.
+    pub created_at_ms: u64,
+    /// The type of credential.
+    pub kind: CredentialKind,
+}
+
+/// The type of a credential.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CredentialKind {
+    /// A login session.
+    Login {
+        /// Hash of the refresh token.
+        refresh: TokenHash,
+        /// When the login began.
+        begun: LogTime,
+        /// When the session expires unless it is refreshed.
+        until: LogTime,
+    },
+    /// An API key.
+    Key {
+        /// The key's unique name.
+        name: String,
+        /// The key's role, capped by the current role of its user.
+        role: Role,
+    },
+    /// A one-time code for logging in without a password.
+    Code,
+}
+
+impl Credential {
+    /// Returns whether the credential has expired permanently.
+    pub fn is_expired(&self, now: LogTime) -> bool {
+        match &self.kind {
+            CredentialKind::Login { until, .. } => *until <= now,
+            CredentialKind::Key { .. } | CredentialKind::Code => self.until.is_some_and(|until| until <= now),
+        }
+    }
+}

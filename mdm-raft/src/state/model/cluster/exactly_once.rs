@@ -1,0 +1,43 @@
+//! Exactly-once sessions (S17).
+
+use pflex_proto::ids::{ClientId, ClientSequence, LogTime};
+use prost::Message as _;
+
+use crate::{command::Outcome, state::model::UserId};
+
+/// A client's session.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Session {
+    /// The session's id.
+    pub client: ClientId,
+    /// The client's name, for display.
+    pub name: String,
+    /// Log time of the session's last command.
+    pub last_seen: LogTime,
+    /// Outcomes of lower sequence numbers have been dropped.
+    pub low_water: ClientSequence,
+    /// Total [`StoredOutcome::weight`] of the stored outcomes.
+    pub stored_weight: u32,
+    /// The user who opened the session and alone may use it; `None` if the caller was not logged in.
+    pub user: Option<UserId>,
+}
+
+/// The first outcome of one request.
+#[derive(Clone, PartialEq, Debug)]
+pub struct StoredOutcome {
+    /// The session.
+    pub client: ClientId,
+    /// The request.
+    pub sequence: ClientSequence,
+    /// CRC32C of the command's body: a reused number with another body is the client's mistake, not a retry.
+    pub fingerprint: u32,
+    /// The outcome returned to every retry.
+    pub outcome: Outcome,
+}
+
+impl StoredOutcome {
+    /// Returns this outcome's cost against the session limit: one, plus one for each full 4 KiB.
+    pub fn weight(&self) -> u32 {
+        1 + u32::try_from(self.outcome.encoded_len() >> 12).unwrap_or(u32::MAX - 1)
+    }
+}

@@ -1,0 +1,212 @@
+//! The cluster's identity, id counters, secrets and registered components.
+
+pub(super) mod exactly_once;
+pub(super) mod properties;
+pub(super) mod settings;
+
+use std::{collections::BTreeMap, fmt};
+
+use pflex_proto::ids::{
+    ClientId, ClusterGeneration, ClusterId, DeviceId, DomainId, FaultSetId, KeyId, LogTime, MdmId, PoolId, Revision,
+    SdcId, SdsId, StoreUuid, TokenId, VolumeId,
+};
+
+use super::{BarrierId, CatalogRecovery, JobId, Lineage, Registration};
+
+/// The cluster's identity, created by the bootstrap command.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Cluster {
+    /// Checked on every connection and at every open of a store.
+    pub id: ClusterId,
+    /// Raised by a restore from backup (S19).
+    pub generation: ClusterGeneration,
+    /// Id of the secret that currently signs tokens.
+    pub newest_key: KeyId,
+    /// The cluster was restored and the operator has not yet ended the recovery. No placement group is served (S19).
+    pub recovering: bool,
+    /// The last device id in the backup; `None` if the cluster was never restored. Ids between this one and the range
+    /// that the restore started belong to devices added after the backup.
+    pub devices_of_backup: Option<DeviceId>,
+    /// A device of an older build reported after the restore without listing its volumes, so no volume can be declared
+    /// empty.
+    pub volumes_unnamed: bool,
+    /// Last revision of the backup, or of the newest catalog that replaced it; 0 if there was neither.
+    pub revision_of_backup: Revision,
+    /// `None` unless the cluster was restored by a release with catalogs.
+    pub catalogs: Option<CatalogRecovery>,
+    /// Log history, used to detect rolled-back MDMs.
+    pub lineage: Lineage,
+    /// The client API requires authentication: a login, or being the owner of the MDM's host.
+    pub requires_authentication: bool,
+}
+
+impl Cluster {
+    /// Creates the record of a new cluster.
+    pub fn new(id: ClusterId, newest_key: KeyId, requires_authentication: bool) -> Self {
+        Self {
+            id,
+            generation: ClusterGeneration(1),
+            newest_key,
+            recovering: false,
+            devices_of_backup: None,
+            volumes_unnamed: false,
+            revision_of_backup: Revision(0),
+            catalogs: None,
+            lineage: Lineage::default(),
+            requires_authentication,
+        }
+    }
+}
+
+/// The store UUID of every MDM id ever used. An id is bound to one store permanently, because a recreated data
+/// directory would forget its Raft votes (S18).
+pub type MdmStores = BTreeMap<MdmId, StoreUuid>;
+
+/// The last id allocated in each id space. Ids are never reused.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[allow(missing_docs, reason = "each field is the space its type names")]
+pub struct Counters {
+    pub domain: DomainId,
+    pub pool: PoolId,
+    pub fault_set: FaultSetId,
+    pub sds: SdsId,
+    pub device: DeviceId,
+    pub sdc: SdcId,
+    pub node: u32,
+    pub volume: VolumeId,
+    pub token: TokenId,
+    pub client: ClientId,
+    pub barrier: BarrierId,
+    pub job: JobId,
+}
+
+/// The last command applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Position {
+    /// The command's log index.
+    pub revision: Revision,
+    /// The command's log time.
+    pub log_time: LogTime,
+    /// Every command since the lineage began was applied by a build that maintains the lineage.
+    pub keeps_lineage: bool,
+    /// The highest command version in the log, including rejected commands. A member must support it to replay the log.
+    /// 0 means at most 7.
+    pub command_version_used: u32,
+}
+
+/// The last time the mass-failure guard kept a leader from declaring more than half of the SDSs down (S23).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EvictionHold {
+    /// Id of the MDM that was the leader.
+    pub by: u64,
+    /// Log time of the hold.
+    pub at: LogTime,
+}
+
+impl EvictionHold {
+    /// No replicas are moved for this long, which covers a few elections and their grace periods.
+    const DURATION_MS: u64 = 60_000;
+    /// A leadership transfer takes a second or two, even on a busy machine. A later leadership is unrelated to the
+    /// hold.
+    const HAND_OVER_MS: u64 = 10_000;
+
+    /// Returns whether the hold is recent enough that the silent servers may still be missing.
+    pub fn is_recent(&self, now: LogTime) -> bool {
+        now.get().saturating_sub(self.at.get()) < Self::DURATION_MS
+    }
+
+    /// Returns whether the leadership that started at `began` resulted from this hold, and must check the same servers
+    /// again.
+    pub fn caused_leadership(&self, began: LogTime, now: LogTime) -> bool {
+        self.is_recent(now) && began.get().saturating_sub(self.at.get()) < Self::HAND_OVER_MS
+    }
+}
+
+/// A 32-byte secret that only MDMs and SDSs may see. It is never printed (I7).
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub [u8; 32]);
+
+impl Drop for Secret {
+    fn drop(&mut self) {
+        zeroize::Zeroize::zeroize(&mut self.0);
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// A generation of the cluster secret.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SecretRow {
+    /// The generation's key id.
+    pub key: KeyId,
+    /// The key material.
+    pub secret: Secret,
+    /// When the last token signed with this secret expires; `None` until the secret is retired.
+    pub last_expiry: Option<LogTime>,
+}
+
+/// The type of a component.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[allow(missing_docs, reason = "the names of the four processes")]
+pub enum Kind {
+    Mdm,
+    Sds,
+    Sdc,
+    Mgmt,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Mdm => "mdm",
+            Self::Sds => "sds",
+            Self::Sdc => "sdc",
+            Self::Mgmt => "mgmt",
+        })
+    }
+}
+
+/// Identifies a component. Ids are counted per kind, except that MDMs and consoles share one counter.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Component {
+    /// The component's type.
+    pub kind: Kind,
+    /// The id within that type.
+    pub id: u32,
+}
+
+/// A registered MDM or console. These are discovered through the registry and are not in the cluster map.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Node {
+    /// The component's kind and id.
+    pub component: Component,
+    /// The name, unique per kind.
+    pub name: String,
+    /// The latest registration.
+    pub registration: Registration,
+}
+
+/// Information about a component's host, as reported at registration. For display only.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeMetadata {
+    /// The component.
+    pub component: Component,
+    /// The host name.
+    pub host_name: String,
+    /// The operating system.
+    pub os: String,
+    /// The kernel version.
+    pub kernel: String,
+    /// The CPU architecture.
+    pub architecture: String,
+    /// Boot time by the host's own wall clock.
+    pub booted_at_ms: u64,
+    /// Processors that the process may use.
+    pub cores: u32,
+    /// Total memory.
+    pub memory_bytes: u64,
+}

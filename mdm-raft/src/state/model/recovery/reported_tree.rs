@@ -1,0 +1,13 @@
+//! Volume trees that devices report after a restore (L13).
+
+use crate::state::model::{Volume, VolumeTree};
+
+/// The newest reported version of a volume tree. A device persists a tree before acting on it, so any device that
+/// merged or wrote layers knows about them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReportedTree {
+    /// The tree as of its last change.
+    pub tree: VolumeTree,
+    /// All volumes of the tree at that revision.
+    pub volumes: Vec<Volume>,
+}

@@ -1,0 +1,159 @@
+//! Volume trees with more than one layer, and snapshot barriers (`Barrier`), at which volumes switch to a new layer.
+//!
+//! Snapshots and clones are volumes (`Volume`). `pflex_proto::tree` defines the layers of a tree.
+
+use std::fmt;
+
+use pflex_proto::{
+    ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
+    pb,
+    tree::{Move, Tree},
+};
+
+use crate::state::model::Tick;
+
+/// Id of a snapshot barrier. Ids are never reused, so they permanently identify the volumes that one barrier created.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct BarrierId(pub u64);
+
+impl fmt::Display for BarrierId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A volume tree that has or once had more than one layer. It exists as long as any of its volumes does.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct VolumeTree {
+    /// The tree's id.
+    pub id: VtreeId,
+    /// The pool that holds all volumes of the tree.
+    pub pool: PoolId,
+    /// Revision of the last change. Of two reports of a tree, the newer one wins (L13).
+    pub changed: Revision,
+    /// The layers and their parent relationships.
+    pub layers: Tree,
+    /// The migration out of this tree, if any. Only one runs at a time.
+    pub moving: Option<Move>,
+}
+
+impl VolumeTree {
+    /// Encodes the tree for storage and for the cluster map.
+    pub fn to_message(&self) -> pb::Tree {
+        pb::Tree {
+            moving: self.moving.as_ref().map(Into::into),
+            ..self.layers.to_message(self.id, self.pool, self.changed)
+        }
+    }
+}
+
+/// What a snapshot barrier does with the layers that it closes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BarrierPurpose {
+    /// Creates snapshots, which are read-only by default.
+    Snapshots,
+    /// Creates clones, which are writable at once.
+    Clones,
+    /// Creates scheduled snapshots, which their policy deletes as newer ones are taken.
+    Tick(Tick),
+    /// Rolls the volume back to a snapshot and keeps a safety snapshot. IO to the volume is paused meanwhile (L15).
+    Restore {
+        /// The snapshot to roll back to.
+        snapshot: VolumeId,
+    },
+    /// Shrinks the volume, hiding all data beyond the new size (S16). Creates no volume.
+    Shrink {
+        /// The new size.
+        size: ByteCount,
+        /// Shrink even if there is data beyond the new size.
+        discard_data: bool,
+    },
+    /// Closes the layers that the next round of a migration copies (L16).
+    Move {
+        /// This is the final round. IO is paused until the volumes switch to the new tree (L15).
+        last: bool,
+    },
+}
+
+impl BarrierPurpose {
+    /// Returns the offset from which reads and writes are paused during an attempt (L15). `None` means that only writes
+    /// are paused, briefly.
+    pub const fn pauses_io_from(self) -> Option<u64> {
+        match self {
+            Self::Snapshots | Self::Clones | Self::Tick(_) | Self::Move { last: false } => None,
+            Self::Restore { .. } | Self::Move { last: true } => Some(0),
+            Self::Shrink { size, .. } => Some(size.get()),
+        }
+    }
+
+    /// Returns whether the closed layer becomes a volume. Otherwise it is soon merged with the next layer.
+    pub const fn makes_volumes(self) -> bool {
+        !matches!(self, Self::Shrink { .. } | Self::Move { .. })
+    }
+}
+
+/// The requester of a snapshot barrier and the options for its snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct BarrierRequest {
+    /// The request whose stored outcome becomes the barrier's result (S17), so that any leader answers a retry
+    /// identically.
+    pub by: Option<(ClientId, ClientSequence)>,
+    /// The snapshots are writable.
+    pub writable: bool,
+    /// How long the snapshots are protected from deletion; 0 for no protection.
+    pub protect_for_ms: u64,
+}
+
+/// An open snapshot barrier: its volumes switch to new layers at a single point in time (L3).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Barrier {
+    /// The barrier's id.
+    pub id: BarrierId,
+    /// What the barrier is for.
+    pub purpose: BarrierPurpose,
+    /// The requester and the snapshot options.
+    pub request: BarrierRequest,
+    /// The current attempt, counted from 1.
+    pub attempt: u32,
+    /// Revision at which the attempt began. A server takes part once it has applied that map revision (L2).
+    pub since: Revision,
+    /// The reason why the attempt can no longer succeed (L4); `None` while it can.
+    pub void: Option<String>,
+    /// When the first attempt began.
+    pub begun: LogTime,
+    /// The volumes, in request order.
+    pub volumes: Vec<BarrierVolume>,
+}
+
+/// A volume in a snapshot barrier. Its new layer for this attempt is `Volume::head`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BarrierVolume {
+    /// The volume's id.
+    pub volume: VolumeId,
+    /// The previous head layer, which this attempt closes. The barrier pins it, so it is not merged.
+    pub from: LayerId,
+    /// Name of the snapshot or clone to create; empty if none is created.
+    pub name: String,
+}
+
+/// A volume's open snapshot barrier, as published in the cluster map.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpenBarrier {
+    /// The barrier's id.
+    pub id: BarrierId,
+    /// The current attempt.
+    pub attempt: u32,
+    /// The head layer before this attempt. Servers must not write any lower layer (L5).
+    pub from: LayerId,
+    /// The attempt can no longer succeed. Servers switch to the new head layer without waiting for the leader.
+    pub void: bool,
+    /// What the barrier is for.
+    pub purpose: BarrierPurpose,
+}
+
+impl Barrier {
+    /// Returns the layer of `volume` that this barrier closes, or `None` if the volume is not part of it.
+    pub fn closed_layer(&self, volume: VolumeId) -> Option<LayerId> {
+        self.volumes.iter().find(|one| one.volume == volume).map(|one| one.from)
+    }
+}

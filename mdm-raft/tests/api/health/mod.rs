@@ -1,0 +1,7 @@
+//! Failure detection, health reports, diagnostics and metrics.
+
+pub(super) mod diagnostics;
+pub(super) mod failure_detection;
+pub(super) mod health_reports;
+pub(super) mod metrics;
+pub(super) mod partitioned_leader;

@@ -1,0 +1,4 @@
+//! Watching the cluster map.
+
+pub(super) mod delivery;
+pub(super) mod resume;

@@ -1,0 +1,268 @@
+//! A fake SDS with what the MDM sees of one: a control port, a registration, a map watch and a heartbeat stream.
+
+use std::{sync::Arc, time::Duration};
+
+use pflex_common::{
+    map::{self, ClusterMap, Watcher},
+    mdm::MdmClient,
+    shutdown::Shutdown,
+};
+use pflex_proto::{
+    pb::{
+        Addresses, Beat, ComponentKind, CreateSdsRequest, DeviceBeat, GroupReport, PgProposal, ReconfigureRequest,
+        RegisterRequest, RegisteredDevice, ReportGroupsRequest, admin_client::AdminClient,
+        discovery_client::DiscoveryClient, liveness_client::LivenessClient, placement_client::PlacementClient,
+        recovery_client::RecoveryClient,
+    },
+    pg::PgConfig,
+    status::{self, Reason},
+};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+use uuid::Uuid;
+
+use crate::testing::mdm_cluster::{Cluster, GIB, TIMEOUT};
+
+/// Shorter than the real second, to keep tests short.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// One process of a fake SDS.
+pub(crate) struct FakeSds {
+    pub(crate) id: u32,
+    pub(crate) process: Vec<u8>,
+    pub(crate) map: Watcher,
+    /// The latest log time received from the leader, and the leader's term.
+    pub(crate) stamp: watch::Receiver<(u64, u64)>,
+    /// Controls what the server reports in its heartbeats.
+    pub(crate) behavior: watch::Sender<Behavior>,
+    shutdown: Shutdown,
+    control: Option<TcpListener>,
+    heartbeats: JoinHandle<()>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Behavior {
+    /// Stays connected but sends no heartbeats.
+    pub(crate) silent: bool,
+    /// Does not apply new map revisions.
+    pub(crate) stuck: bool,
+    pub(crate) device_failed: bool,
+    /// Does not fetch new token keys.
+    pub(crate) no_keys: bool,
+    /// The log time that the server reports.
+    pub(crate) log_time_ms: u64,
+    /// Resync bytes remaining, and bytes sent.
+    pub(crate) resync: (u64, u64),
+}
+
+impl FakeSds {
+    /// Creates the SDS `s{n}` and starts its first process.
+    pub(crate) async fn create(cluster: &Cluster, n: u8) -> Self {
+        let created = cluster.client.write(TIMEOUT, |connection, request| {
+            let message = CreateSdsRequest { request: Some(request), name: format!("s{n}"), ..Default::default() };
+            async move { AdminClient::new(connection).create_sds(message).await }
+        });
+        created.await.unwrap();
+        Self::start(cluster, n, 1).await
+    }
+
+    /// Starts a new process of the SDS, with its device at `incarnation`.
+    pub(crate) async fn start(cluster: &Cluster, n: u8, incarnation: u64) -> Self {
+        Self::begin(&cluster.client, n, incarnation, None).await
+    }
+
+    /// Like `start`, for a restored cluster: the server first reports its PG configurations.
+    pub(crate) async fn start_after_restore(
+        client: &MdmClient,
+        n: u8,
+        incarnation: u64,
+        known: Vec<GroupReport>,
+    ) -> Self {
+        Self::begin(client, n, incarnation, Some(known)).await
+    }
+
+    async fn begin(client: &MdmClient, n: u8, incarnation: u64, known: Option<Vec<GroupReport>>) -> Self {
+        let process = Uuid::new_v4().as_bytes().to_vec();
+        if let Some(groups) = known {
+            let report = ReportGroupsRequest {
+                sds: format!("s{n}"),
+                process_id: process.clone(),
+                cluster_generation: client.generation().get(),
+                device_uuid: vec![n; 16],
+                device_id: n.into(),
+                incarnation,
+                groups,
+                last: true,
+                ..Default::default()
+            };
+            let reported = client.read(TIMEOUT, |connection| {
+                let report = report.clone();
+                async move { RecoveryClient::new(connection).report_groups(report).await }
+            });
+            reported.await.unwrap();
+        }
+        let control = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = Addresses { control: control.local_addr().unwrap().to_string(), ..Default::default() };
+        let registered = loop {
+            let registered = client.read(TIMEOUT, |connection| {
+                let message = RegisterRequest {
+                    kind: ComponentKind::Sds.into(),
+                    name: format!("s{n}"),
+                    process_id: process.clone(),
+                    addresses: Some(addresses.clone()),
+                    devices: vec![RegisteredDevice {
+                        uuid: vec![n; 16],
+                        incarnation,
+                        capacity_bytes: 100 * GIB,
+                        path: format!("/dev/{n}"),
+                        ..Default::default()
+                    }],
+                    follows_doubling: true,
+                    follows_layers: true,
+                    ..Default::default()
+                };
+                async move { DiscoveryClient::new(connection).register(message).await }
+            });
+            match registered.await {
+                // Retry like a real server: the leader may not have noticed yet that the previous process ended.
+                Err(error) if error.reason() == Some(Reason::Precondition) => {
+                    tokio::time::sleep(HEARTBEAT_INTERVAL).await
+                }
+                registered => break registered.unwrap(),
+            }
+        };
+        let shutdown = Shutdown::new();
+        let map = map::watch(client.clone(), ComponentKind::Sds, registered.id, shutdown.clone());
+        let (behavior, heard) = watch::channel(Behavior::default());
+        let (stamped, stamp) = watch::channel((0, 0));
+        let heartbeats = tokio::spawn(send_heartbeats(HeartbeatTask {
+            client: client.clone(),
+            sds: registered.id,
+            process: process.clone(),
+            device: registered.device_ids[0],
+            incarnation,
+            map: map.clone(),
+            behavior: heard,
+            stamped,
+        }));
+        Self { id: registered.id, process, map, stamp, behavior, shutdown, control: Some(control), heartbeats }
+    }
+
+    /// Simulates a crash: the connections close and the control port refuses new ones.
+    pub(crate) fn kill(mut self) {
+        self.shutdown.cancel();
+        self.control.take();
+        self.heartbeats.abort();
+    }
+
+    /// Activates every PG for which this server is primary (S11).
+    pub(crate) async fn activate(&self, cluster: &Cluster, map: &ClusterMap) {
+        let leads = |pg: &PgConfig| pg.primary.is_some_and(|device| map.devices[&device].sds.get() == self.id);
+        let activation = |pg: &PgConfig| PgProposal {
+            pg: Some(pg.pg.into()),
+            expected_epoch: pg.epoch.get(),
+            activate: true,
+            ..Default::default()
+        };
+        let ready = map.pgs.values().filter(|pg| pg.to_activate && leads(pg));
+        let proposals: Vec<PgProposal> = ready.map(|pg| activation(pg)).collect();
+        self.propose(cluster, proposals).await;
+    }
+
+    /// Proposes configurations; each must be accepted.
+    pub(crate) async fn propose(&self, cluster: &Cluster, proposals: Vec<PgProposal>) {
+        let (sds_id, process_id) = (self.id, self.process.clone());
+        let message = ReconfigureRequest { request: None, sds_id, process_id, proposals };
+        let reply = cluster.client.read(TIMEOUT, |connection| {
+            let message = message.clone();
+            async move { PlacementClient::new(connection).reconfigure(message).await }
+        });
+        for result in reply.await.unwrap().results {
+            assert!(result.accepted, "{}", result.why);
+        }
+    }
+
+    /// Waits until the server's map satisfies `wanted`.
+    pub(crate) async fn wait_for_map(&self, wanted: impl Fn(&ClusterMap) -> bool) -> Arc<ClusterMap> {
+        let mut map = self.map.clone();
+        let seen = map.wait_for(|map| map.as_deref().is_some_and(&wanted));
+        let seen = tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the map changes in time");
+        seen.unwrap().clone().unwrap()
+    }
+}
+
+struct HeartbeatTask {
+    client: pflex_common::mdm::MdmClient,
+    sds: u32,
+    process: Vec<u8>,
+    device: u32,
+    incarnation: u64,
+    map: Watcher,
+    behavior: watch::Receiver<Behavior>,
+    stamped: watch::Sender<(u64, u64)>,
+}
+
+/// Sends heartbeats to the current leader until aborted.
+async fn send_heartbeats(beats: HeartbeatTask) {
+    loop {
+        let (endpoint, connection) = beats.client.leader_guess();
+        let (sender, receiver) = tokio::sync::mpsc::channel(1);
+        let outbound = tokio_stream::wrappers::ReceiverStream::new(receiver);
+        let mut replies = match LivenessClient::new(connection).beats(outbound).await {
+            Ok(replies) => replies.into_inner(),
+            Err(error) => {
+                beats.client.report_not_leader(&endpoint, &error);
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                continue;
+            }
+        };
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+        let (mut applied, mut newest_key_id) = (0, 0);
+        loop {
+            tokio::select! {
+                reply = replies.message() => match reply {
+                    Ok(Some(reply)) => {
+                        newest_key_id = reply.newest_key_id;
+                        beats.stamped.send_replace((reply.log_time_ms, reply.term));
+                    }
+                    Ok(None) => break,
+                    Err(error) => {
+                        if status::leader_hint(&error).is_some() {
+                            beats.client.report_not_leader(&endpoint, &error);
+                        }
+                        break;
+                    }
+                },
+                _ = ticks.tick() => {
+                    let says = *beats.behavior.borrow();
+                    if !says.stuck {
+                        applied = beats.map.borrow().as_ref().map_or(0, |map| map.revision.get());
+                    }
+                    if says.silent {
+                        continue;
+                    }
+                    let device = DeviceBeat {
+                        device_id: beats.device,
+                        incarnation: beats.incarnation,
+                        failed: says.device_failed,
+                        resync_left_bytes: says.resync.0,
+                        resync_sent_bytes: says.resync.1,
+                        ..Default::default()
+                    };
+                    let beat = Beat {
+                        sds_id: beats.sds,
+                        process_id: beats.process.clone(),
+                        applied_revision: applied,
+                        devices: vec![device],
+                        log_time_ms: says.log_time_ms,
+                        newest_key_id: if says.no_keys { 0 } else { newest_key_id },
+                        ..Default::default()
+                    };
+                    if sender.send(beat).await.is_err() {
+                        break;
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+    }
+}

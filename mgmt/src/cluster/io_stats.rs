@@ -1,0 +1,169 @@
+//! Application IO statistics, read from the storage clients' management ports.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
+
+use pflex_common::{histogram::Snapshot, net::TlsContext};
+use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
+
+use super::management_ports::{ManagementPorts, QueryResults};
+
+/// Maximum number of clients polled; totals omit the rest.
+const MAX_CLIENTS: usize = 1_024;
+/// Maximum number of cached latency histograms; beyond it the cache is cleared.
+const MAX_HISTOGRAMS: usize = 65_536;
+/// Number of busiest volumes shown on the overview.
+const BUSIEST_VOLUMES: usize = 8;
+
+/// One volume on one client.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct VolumeIo {
+    pub(crate) volume: String,
+    pub(crate) sdc: String,
+    pub(crate) reads_per_second: f64,
+    pub(crate) writes_per_second: f64,
+    pub(crate) bytes_per_second: f64,
+}
+
+/// Per second, over the last ten seconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rate {
+    pub(crate) requests: f64,
+    pub(crate) bytes: f64,
+}
+
+/// Reads and writes, by the ids of volume and client.
+pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
+
+/// IO totals over all clients.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct IoTotals {
+    pub(crate) reads_per_second: f64,
+    pub(crate) writes_per_second: f64,
+    pub(crate) read_bytes_per_second: f64,
+    pub(crate) written_bytes_per_second: f64,
+    /// Median read and write latency since the previous poll; `None` without IO.
+    pub(crate) p50_us: Option<u64>,
+    pub(crate) p99_us: Option<u64>,
+    pub(crate) busiest: Vec<VolumeIo>,
+    pub(crate) traffic: Traffic,
+    /// Number of active clients that did not answer this poll.
+    pub(crate) unanswered: usize,
+}
+
+/// Polls the clients for IO statistics.
+#[derive(Default)]
+pub(crate) struct IoReader {
+    ports: ManagementPorts<MAX_CLIENTS>,
+    /// The last latency histogram of each (client, volume).
+    latencies: HashMap<(String, String), Snapshot>,
+}
+
+impl IoReader {
+    pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> IoTotals {
+        let active = clients.iter().filter(|row| row.status == "ACTIVE").filter_map(|row| row.sdc.as_ref());
+        let components = active.filter_map(|sdc| Some((sdc.name.as_str(), sdc.addresses.as_ref()?)));
+        let ask = async |channel| SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await;
+        let answers = self.ports.query(components, tls, ask).await;
+        if self.latencies.len() > MAX_HISTOGRAMS {
+            self.latencies.clear();
+        }
+        self.aggregate(&answers)
+    }
+
+    fn aggregate(&mut self, answers: &QueryResults<SdcStats>) -> IoTotals {
+        let mut io = IoTotals { unanswered: answers.unanswered, traffic: traffic(answers), ..IoTotals::default() };
+        let volumes =
+            answers.replies.iter().flat_map(|(name, stats)| stats.volumes.iter().map(move |volume| (name, volume)));
+        for (name, volume) in volumes.clone() {
+            io.reads_per_second += volume.reads_per_second;
+            io.writes_per_second += volume.writes_per_second;
+            io.read_bytes_per_second += volume.read_bytes_per_second;
+            io.written_bytes_per_second += volume.written_bytes_per_second;
+            io.busiest.push(VolumeIo {
+                volume: volume.name.clone(),
+                sdc: name.clone(),
+                reads_per_second: volume.reads_per_second,
+                writes_per_second: volume.writes_per_second,
+                bytes_per_second: volume.read_bytes_per_second + volume.written_bytes_per_second,
+            });
+        }
+        io.busiest.retain(|volume| volume.bytes_per_second > 0.0);
+        io.busiest.sort_by(|a, b| b.bytes_per_second.total_cmp(&a.bytes_per_second));
+        io.busiest.truncate(BUSIEST_VOLUMES);
+        // A first histogram covers an unknown interval, so it only serves as a baseline.
+        let lately = volumes.filter_map(|(name, volume)| {
+            let now =
+                merge_histograms(volume.latencies.iter().filter(|latency| latency.of != "flush").map(to_histogram));
+            let before = self.latencies.insert((name.clone(), volume.name.clone()), now.clone())?;
+            Some(now.since(&before))
+        });
+        let lately = merge_histograms(lately);
+        (io.p50_us, io.p99_us) = (lately.quantile_us(0.5), lately.quantile_us(0.99));
+        io
+    }
+}
+
+fn traffic(answers: &QueryResults<SdcStats>) -> Traffic {
+    let mut traffic = HashMap::new();
+    for (_, stats) in &answers.replies {
+        for volume in &stats.volumes {
+            let reads = Rate { requests: volume.reads_per_second, bytes: volume.read_bytes_per_second };
+            let writes = Rate { requests: volume.writes_per_second, bytes: volume.written_bytes_per_second };
+            traffic.insert((volume.volume_id, stats.sdc_id), [reads, writes]);
+        }
+    }
+    Arc::new(traffic)
+}
+
+fn to_histogram(latency: &Latency) -> Snapshot {
+    let buckets = latency.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
+    Snapshot { sum_us: latency.sum_us, buckets }
+}
+
+/// Merges histograms.
+fn merge_histograms(parts: impl Iterator<Item = Snapshot>) -> Snapshot {
+    let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut sum_us = 0_u64;
+    for part in parts {
+        sum_us = sum_us.saturating_add(part.sum_us);
+        for (most_us, count) in part.buckets {
+            *buckets.entry(most_us).or_default() += count;
+        }
+    }
+    Snapshot { sum_us, buckets: buckets.into_iter().collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{LatencyBucket, VolumeStats};
+
+    use super::*;
+
+    #[test]
+    fn latencies_are_those_since_the_last_reading_and_the_busiest_come_first() {
+        let volume = |name: &str, bytes: f64, count| VolumeStats {
+            name: name.into(),
+            read_bytes_per_second: bytes,
+            latencies: vec![Latency {
+                of: "read".into(),
+                sum_us: 0,
+                buckets: vec![LatencyBucket { most_us: 100, count: 5 }, LatencyBucket { most_us: 900, count }],
+            }],
+            ..Default::default()
+        };
+        let answer = |count, unanswered| {
+            let volumes = vec![volume("a", 1.0, count), volume("b", 2.0, 0), volume("idle", 0.0, 0)];
+            QueryResults { replies: vec![("sdc1".to_owned(), SdcStats { volumes, ..Default::default() })], unanswered }
+        };
+        let mut reader = IoReader::default();
+        let io = reader.aggregate(&answer(0, 1));
+        assert_eq!((io.p50_us, io.unanswered, io.read_bytes_per_second), (None, 1, 3.0), "nobody knows since when");
+        assert_eq!(io.busiest.iter().map(|volume| volume.volume.as_str()).collect::<Vec<_>>(), ["b", "a"]);
+        assert_eq!(reader.aggregate(&answer(1, 0)).p50_us, Some(900), "only what is new counts");
+        assert_eq!(reader.aggregate(&QueryResults { replies: Vec::new(), unanswered: 1 }).unanswered, 1);
+        assert_eq!(reader.aggregate(&answer(1, 0)).p50_us, None, "who was away does not count with its whole past");
+    }
+}

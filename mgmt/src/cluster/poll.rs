@@ -1,0 +1,86 @@
+//! One poll of the whole cluster, for the overview and the alert rules.
+
+use std::collections::BTreeMap;
+
+use pflex_common::{map::ClusterMap, mdm::MdmError};
+use pflex_proto::pb::{
+    ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, LimitsRequest, ListEventsRequest,
+    ListRebuildsRequest, ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow, admin_client::AdminClient,
+    cluster_client::ClusterClient, insight_client::InsightClient, topology_client::TopologyClient,
+    work_client::WorkClient,
+};
+
+use super::{Caller, Certificates, ask};
+use crate::formatting;
+
+/// Events on the overview.
+const RECENT_EVENTS: u32 = 12;
+
+/// The cluster's state as read from the MDM leader in one poll.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterPoll {
+    pub(crate) status: ClusterStatus,
+    pub(crate) domains: Vec<Domain>,
+    pub(crate) fault_sets: Vec<FaultSetRow>,
+    pub(crate) pools: Vec<PoolRow>,
+    pub(crate) servers: Vec<SdsRow>,
+    pub(crate) clients: Vec<SdcRow>,
+    pub(crate) rebuilds: Vec<RebuildRow>,
+    /// Oldest first.
+    pub(crate) events: Vec<Event>,
+    pub(crate) volumes: u64,
+    /// Number of placement groups with only one in-sync replica, by pool id.
+    pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
+    /// The first token audit record that breaks the hash chain; 0 if the chain is intact.
+    pub(crate) audit_broken_at: u64,
+    pub(crate) certificates: Certificates,
+    /// Wall clock of the console.
+    pub(crate) taken_at_ms: u64,
+}
+
+impl ClusterPoll {
+    /// Polls the MDM leader.
+    pub(crate) async fn fetch(caller: &Caller) -> Result<Self, MdmError> {
+        let all = ListRequest::default;
+        let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };
+        let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
+        // Status is read last, so that health is never older than the lists that explain it.
+        let domains = ask!(caller, AdminClient.list_domains(all()))?.domains;
+        let fault_sets = ask!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
+        let pools = ask!(caller, AdminClient.list_pools(all()))?.pools;
+        let servers = ask!(caller, AdminClient.list_sds(all()))?.sds;
+        let clients = ask!(caller, AdminClient.list_sdcs(all()))?.sdcs;
+        let rebuilds = ask!(caller, WorkClient.list_rebuilds(rebuilds))?.rebuilds;
+        let events = ask!(caller, InsightClient.events(events))?.events;
+        let limits = ask!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
+        let volumes = limits.iter().find(|limit| limit.name == "volumes").map_or(0, |limit| limit.used);
+        let status = ask!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+        let taken_at_ms = formatting::now_ms();
+        Ok(Self {
+            status,
+            domains,
+            fault_sets,
+            pools,
+            servers,
+            clients,
+            rebuilds,
+            events,
+            volumes,
+            taken_at_ms,
+            ..Self::default()
+        })
+    }
+
+    /// Counts the placement groups with one in-sync replica, which only the cluster map shows.
+    pub(crate) fn count_single_replica_pgs(&mut self, map: &ClusterMap) {
+        self.single_replica_pgs.clear();
+        for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {
+            *self.single_replica_pgs.entry(group.pg.pool.0).or_default() += 1;
+        }
+    }
+
+    /// ok, degraded, critical.
+    pub(crate) fn health(&self) -> &str {
+        &self.status.health
+    }
+}

@@ -1,0 +1,144 @@
+//! The context of one authenticated gateway request, and the MDM queries that handlers use.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use pflex_common::mdm::CallTimeouts;
+use pflex_proto::{
+    pb::{
+        self, ListRequest, UserRole, admin_client::AdminClient, cluster_client::ClusterClient,
+        insight_client::InsightClient, properties_client::PropertiesClient, snapshots_client::SnapshotsClient,
+        topology_client::TopologyClient,
+    },
+    status::Reason,
+};
+use tokio::sync::OwnedRwLockReadGuard;
+
+use super::{
+    Error, Result,
+    object_id::{Id, Kind},
+};
+use crate::{
+    cluster::{Caller, ask, change},
+    login::Tokens,
+    web::App,
+};
+
+/// Cinder times out after 30 s. One attempt may spend a second on an unresponsive MDM and another on an unresponsive
+/// server.
+pub(super) const CALL_TIMEOUTS: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(25), attempt: Duration::from_secs(4) };
+
+/// Label keys for PowerFlex attributes that clients set and compare but pflex does not use.
+pub(super) mod label {
+    /// A device's name.
+    pub(in crate::gateway) const NAME_LABEL: &str = "powerflex.name";
+    /// A pool's or device's media type.
+    pub(in crate::gateway) const MEDIA_TYPE_LABEL: &str = "powerflex.media-type";
+    /// An SDS's comma-separated addresses, until its process registers.
+    pub(in crate::gateway) const IPS_LABEL: &str = "powerflex.ips";
+    /// An SDS's port, until its process registers.
+    pub(in crate::gateway) const PORT_LABEL: &str = "powerflex.port";
+    /// On a clone that emulates a snapshot of a read-only snapshot: the source snapshot's number.
+    pub(in crate::gateway) const ANCESTOR_LABEL: &str = "powerflex.ancestor";
+    /// Marks a schedule whose snapshots may be mapped read-write.
+    pub(in crate::gateway) const WRITABLE_LABEL: &str = "powerflex.writable";
+}
+
+pub(super) struct RequestContext {
+    pub(super) app: Arc<App>,
+    pub(super) caller: Caller,
+    pub(super) role: UserRole,
+    /// Text for the `Warning` header of the response to a change.
+    pub(super) warning: std::sync::OnceLock<Option<String>>,
+    /// Keeps the session from replacing the token that `caller` sends.
+    pub(super) _token: OwnedRwLockReadGuard<Tokens>,
+}
+
+/// Labels and access limits of the objects of one kind, by their numbers.
+#[derive(Default)]
+pub(super) struct Properties(HashMap<u64, pb::PropertiesRow>);
+
+impl Properties {
+    pub(super) fn label(&self, number: impl Into<u64>, key: &str) -> Option<&str> {
+        self.0.get(&number.into())?.labels.get(key).map(String::as_str)
+    }
+
+    pub(super) fn is_read_only(&self, volume: &pb::Volume) -> bool {
+        self.0.get(&volume.id).is_some_and(|row| row.read_only)
+    }
+
+    /// Returns the id of the volume that this snapshot was taken from.
+    pub(super) fn ancestor(&self, volume: &pb::Volume) -> Option<Id> {
+        let labelled = self.label(volume.id, label::ANCESTOR_LABEL).and_then(|number| number.parse().ok());
+        Kind::Volume.id_unless_zero(labelled.unwrap_or(volume.snapshot_of))
+    }
+}
+
+macro_rules! lists {
+    ($($name:ident: $client:ident.$method:ident.$field:ident -> $row:ident;)*) => {$(
+        pub(super) async fn $name(&self) -> Result<Vec<pb::$row>> {
+            Ok(ask!(self.caller, $client.$method(ListRequest::default()))?.$field)
+        }
+    )*};
+}
+
+impl RequestContext {
+    lists! {
+        domains: AdminClient.list_domains.domains -> Domain;
+        pools: AdminClient.list_pools.pools -> PoolRow;
+        fault_sets: TopologyClient.list_fault_sets.fault_sets -> FaultSetRow;
+        servers: AdminClient.list_sds.sds -> SdsRow;
+        clients: AdminClient.list_sdcs.sdcs -> SdcRow;
+        volumes: AdminClient.list_volumes.volumes -> Volume;
+        schedules: SnapshotsClient.list_schedules.schedules -> Schedule;
+    }
+
+    pub(super) async fn volume(&self, id: Id) -> Result<pb::Volume> {
+        self.volume_named(id.reference()).await
+    }
+
+    pub(super) async fn volume_named(&self, name: String) -> Result<pb::Volume> {
+        let found = match ask!(self.caller, AdminClient.list_volumes(ListRequest { stale: false, name })) {
+            Err(error) if error.reason() == Some(Reason::NotFound) => None,
+            other => other?.volumes.pop(),
+        };
+        found.ok_or_else(|| Error::not_found(Kind::Volume))
+    }
+
+    pub(super) async fn status(&self) -> Result<pb::ClusterStatus> {
+        Ok(ask!(self.caller, ClusterClient.status(pb::ClusterStatusRequest::default()))?)
+    }
+
+    pub(super) async fn settings(&self) -> Result<HashMap<String, u64>> {
+        let rows = ask!(self.caller, InsightClient.settings(pb::SettingsRequest::default()))?.settings;
+        Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
+    }
+
+    /// Reads the properties of all objects of a kind, or of `only`.
+    pub(super) async fn properties(&self, kind: Kind, only: Option<Id>) -> Result<Properties> {
+        let name = only.map(Id::reference).unwrap_or_default();
+        let request = pb::ListPropertiesRequest { stale: false, kind: kind.entity().into(), name };
+        let rows = ask!(self.caller, PropertiesClient.list(request))?.rows;
+        Ok(Properties(rows.into_iter().map(|row| (row.id, row)).collect()))
+    }
+
+    /// Sets each label that has a value; the others are left unchanged.
+    pub(super) async fn set_labels(&self, id: Id, labels: &[(&str, Option<&str>)]) -> Result<()> {
+        let labels = labels.iter().filter_map(|(key, value)| Some(((*key).to_owned(), (*value)?.to_owned()))).collect();
+        let request =
+            pb::SetLabelsRequest { request: None, kind: id.kind.entity().into(), name: id.reference(), labels };
+        if !request.labels.is_empty() {
+            change!(self.caller, PropertiesClient.set_labels(request))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the System's id, which is the first half of the cluster id.
+    pub(super) async fn system_id(&self) -> Result<Id> {
+        let read = || async {
+            let first = self.status().await?.cluster_id.first_chunk().copied().map(u64::from_be_bytes);
+            first.map(|number| Kind::System.id(number)).ok_or_else(|| Error::unavailable("The cluster has no id yet"))
+        };
+        self.app.gateway.system_id.get_or_try_init(read).await.copied()
+    }
+}

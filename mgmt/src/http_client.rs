@@ -1,0 +1,94 @@
+//! Outbound HTTP for webhooks and the command line, with this host's trusted CAs, a timeout, and no redirects.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use pflex_common::{input::text_file::read_pem, net::Endpoint};
+use ureq::{
+    Agent, Proxy,
+    http::Uri,
+    tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem},
+};
+
+/// The system CA bundles of Debian, Red Hat and Alpine.
+const CA_BUNDLES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+
+/// Builds an agent whose timeout covers the whole response. No HTTP status is an error. Choose `proxy` with
+/// [`proxy_to`].
+pub(crate) fn agent(timeout: Duration, proxy: Option<Proxy>, trusted: &[CaCertificate]) -> Agent {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = TlsConfig::builder()
+        .provider(TlsProvider::Rustls)
+        .root_certs(RootCerts::new_with_certs(trusted))
+        .unversioned_rustls_crypto_provider(provider)
+        .build();
+    // A redirect could send the request to a host that was never configured.
+    let config = Agent::config_builder().tls_config(tls).timeout_global(Some(timeout)).max_redirects(0);
+    config.http_status_as_error(false).proxy(proxy).build().into()
+}
+
+/// Returns the environment's proxy for `url`. Local addresses bypass it: they would mean the proxy's host, and the
+/// request may carry a token that must not leave this one.
+pub(crate) fn proxy_to(url: &Uri) -> Option<Proxy> {
+    if is_local(url) { None } else { crate::http_proxy::for_url(url, |name| std::env::var(name).ok()) }
+}
+
+/// Whether `url` points to this host.
+pub(crate) fn is_local(url: &Uri) -> bool {
+    url.host().is_some_and(|host| Endpoint::new(host, 0).is_local())
+}
+
+/// Parses a user-supplied HTTP or HTTPS URL.
+pub(crate) fn parse_address(url: &str) -> Result<Uri, String> {
+    let uri: Uri = url.parse().map_err(|error| format!("“{url}” is not a valid URL: {error}"))?;
+    if !matches!(uri.scheme_str(), Some("http" | "https")) || uri.host().is_none() {
+        return Err(format!("“{url}” is not a valid URL; it must begin with https:// or http://"));
+    }
+    Ok(uri)
+}
+
+/// A trusted CA certificate.
+pub(crate) type CaCertificate = Certificate<'static>;
+
+/// Loads this host's trusted CAs, including private ones. Without a CA bundle the list is empty and only plain HTTP
+/// works.
+pub(crate) fn system_cas() -> Vec<CaCertificate> {
+    let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+    let pem = named.into_iter().chain(CA_BUNDLES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
+    parse_cas(&pem.unwrap_or_default())
+}
+
+/// The usable CA certificates of a PEM file.
+pub(crate) fn parse_cas(pem: &[u8]) -> Vec<CaCertificate> {
+    let items = parse_pem(pem);
+    let known = items.filter_map(|item| if let Ok(PemItem::Certificate(one)) = item { Some(one) } else { None });
+    // Skip unusable certificates, so that one does not invalidate the bundle.
+    known.filter(|one| rustls::RootCertStore::empty().add(one.der().into()).is_ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, process::Command};
+
+    use super::*;
+
+    /// Runs itself again: a process takes its proxy from the environment that it was started with.
+    #[test]
+    fn local_urls_bypass_the_proxy() {
+        const PROXY: &str = "http://127.0.0.1:1";
+        if env::var("HTTP_PROXY").is_ok_and(|proxy| proxy == PROXY) {
+            let passes = |url: &str| proxy_to(&url.parse().unwrap()).is_some();
+            assert!(passes("http://c.example.org") && !passes("http://127.0.0.1:5000") && !passes("http://localhost"));
+            assert!(!passes("https://c.example.org"), "HTTP_PROXY is for http:// alone");
+            return;
+        }
+        let mut again = Command::new(env::current_exe().unwrap());
+        again.args(["--exact", std::thread::current().name().unwrap()]).env("HTTP_PROXY", PROXY);
+        for name in ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY"] {
+            again.env_remove(name);
+        }
+        let output = again.output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && said.contains("1 passed"), "{said}");
+    }
+}

@@ -1,0 +1,153 @@
+//! Authenticates requests: browsers by cookie, API clients by a cluster token in `Authorization`.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::FromRequestParts,
+    http::{HeaderMap, StatusCode, header, request::Parts},
+    response::{IntoResponse as _, Redirect, Response},
+};
+use pflex_proto::{auth::io_token::equal_in_constant_time, pb::UserRole};
+use tokio::sync::OwnedRwLockReadGuard;
+
+use super::session::{Session, Tokens};
+use crate::{
+    cluster::{Caller, explain, is_logged_out},
+    web::{App, TcpPeer, api::error_response},
+};
+
+/// Header that marks a page's automatic refresh, which does not count as user activity.
+const LIVE_HEADER: &str = "x-pflex-live";
+
+/// The authenticated user of one request.
+pub(crate) struct Viewer {
+    pub(crate) name: String,
+    pub(crate) role: UserRole,
+    pub(crate) caller: Caller,
+    /// `None` for an API client, which needs no CSRF protection.
+    pub(crate) session: Option<Arc<Session>>,
+    /// Set for an automatic refresh, which must not consume one-time notices.
+    pub(crate) is_live: bool,
+    _token_guard: Option<OwnedRwLockReadGuard<Tokens>>,
+}
+
+impl Viewer {
+    pub(crate) fn has_role(&self, role: UserRole) -> bool {
+        self.role >= role
+    }
+
+    pub(crate) fn csrf(&self) -> &str {
+        self.session.as_ref().map_or("", |session| &session.csrf)
+    }
+
+    /// Checks the CSRF token. API clients need none.
+    pub(crate) fn is_csrf_valid(&self, csrf: &str) -> bool {
+        self.session.is_none() || (!csrf.is_empty() && equal_in_constant_time(csrf.as_bytes(), self.csrf().as_bytes()))
+    }
+
+    async fn from_session(app: &App, headers: &HeaderMap, is_activity: bool) -> Result<Option<Self>, String> {
+        let Some(cookie) = cookie(headers, &app.cookie) else { return Ok(None) };
+        let Some(session) = app.sessions.find(&cookie, is_activity).await else { return Ok(None) };
+        let is_unresponsive = app.monitor.view().unresponsive.is_some();
+        match session.caller(is_unresponsive).await {
+            Ok((caller, used, renewed)) => {
+                if !is_unresponsive && !session.is_still_valid().await {
+                    drop(used);
+                    app.sessions.logout(&session).await;
+                    return Ok(None);
+                }
+                let viewer = Self {
+                    name: session.user.clone(),
+                    role: session.role,
+                    caller,
+                    session: Some(Arc::clone(&session)),
+                    is_live: !is_activity,
+                    _token_guard: Some(used),
+                };
+                if renewed {
+                    app.sessions.persist(&session).await;
+                }
+                Ok(Some(viewer))
+            }
+            Err(error) if is_logged_out(&error) => {
+                app.sessions.logout(&session).await;
+                Ok(None)
+            }
+            Err(error) => Err(explain(&error)),
+        }
+    }
+
+    async fn from_token(app: &App, token: &str) -> Result<Option<Self>, String> {
+        let Ok(token) = token.parse() else { return Ok(None) };
+        let program = app.sessions.api_client(&token).await;
+        let is_unresponsive = app.monitor.view().unresponsive.is_some();
+        let who = program.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
+        Ok(who.map(|(name, role)| {
+            let caller = program.caller();
+            Self { name, role, caller, session: None, is_live: false, _token_guard: None }
+        }))
+    }
+}
+
+impl FromRequestParts<Arc<App>> for Viewer {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Response> {
+        let is_live = parts.headers.contains_key(LIVE_HEADER) || parts.uri.path() == "/live";
+        let authorization = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let found = match authorization.and_then(|value| value.strip_prefix("Bearer ")) {
+            Some(token) => Self::from_token(app, token.trim()).await,
+            None => Self::from_session(app, &parts.headers, !is_live).await,
+        };
+        let is_program = parts.uri.path().starts_with("/api/");
+        match found {
+            Ok(Some(viewer)) => {
+                TcpPeer::mark_authenticated(&parts.extensions);
+                Ok(viewer)
+            }
+            Ok(None) if is_program => Err(error_response(
+                StatusCode::UNAUTHORIZED,
+                "log in, or send an API key or login token as `Authorization: Bearer`",
+            )),
+            Ok(None) if is_live => Err(StatusCode::UNAUTHORIZED.into_response()),
+            Ok(None) => {
+                let next = parts.uri.path_and_query().map_or("/", |path| path.as_str());
+                Err(Redirect::to(&format!("/login?next={}", crate::web::percent_encode(next))).into_response())
+            }
+            Err(why) if is_program => Err(error_response(StatusCode::SERVICE_UNAVAILABLE, &why)),
+            Err(why) => Err(crate::web::page::layout::error_page(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "The cluster is not responding",
+                &why,
+            )),
+        }
+    }
+}
+
+/// Whether `Sec-Fetch-Site` shows a same-origin or user-initiated request. API clients omit the header and pass.
+pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
+    let site = headers.get("sec-fetch-site").and_then(|value| value.to_str().ok());
+    site.is_none_or(|site| site == "same-origin" || site == "none")
+}
+
+/// Browsers send the cookies of every application on the host in one header, and those may contain any bytes.
+fn cookie(headers: &HeaderMap, wanted: &str) -> Option<String> {
+    let all: Vec<_> = headers.get_all(header::COOKIE).iter().map(|it| String::from_utf8_lossy(it.as_bytes())).collect();
+    let mut pairs = all.iter().flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    pairs.find(|(name, _)| *name == wanted).map(|(_, value)| value.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn cookies_of_other_applications_do_not_hide_the_session() {
+        for line in ["city=Zürich; pflex_5000=abc".as_bytes(), b"flag; pflex_5000=abc; city=Z\xfcrich"] {
+            let headers = HeaderMap::from_iter([(header::COOKIE, HeaderValue::from_bytes(line).unwrap())]);
+            assert_eq!(cookie(&headers, "pflex_5000").as_deref(), Some("abc"));
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! The session table. Sessions are created on login to the cluster, looked up by cookie, and ended by logout or idle
+//! timeout.
+
+use std::{
+    collections::HashMap,
+    fmt::Write as _,
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use pflex_common::{
+    mdm::{MdmClient, MdmError},
+    net::{Endpoint, TlsContext},
+};
+use pflex_proto::{
+    auth::bearer::Bearer,
+    pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIRequest, users_client::UsersClient},
+};
+use rand::RngExt as _;
+use ring::digest::{SHA256, digest};
+use tokio::sync::Semaphore;
+use tonic::Code;
+
+use super::session::{Session, no_token, tokens};
+use crate::{
+    cluster::{Caller, ask, explain, is_logged_out},
+    formatting,
+    store::{SessionRow, Store, StoreError},
+};
+
+/// Maximum sessions; beyond it the longest idle one is evicted.
+const MAX_SESSIONS: usize = 4_096;
+/// Maximum logins in flight; the cluster delays its answer to wrong passwords.
+const MAX_LOGINS: usize = 64;
+/// Maximum API clients whose MDM connections are cached.
+const MAX_API_CLIENTS: usize = 64;
+/// Deadline of calls while the cluster is known to be unresponsive.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Granularity at which last activity is persisted; after a restart a session may expire this much early.
+const ACTIVITY_PERSIST_MS: u64 = 60_000;
+
+/// Login credentials.
+pub(crate) enum Credentials {
+    Password {
+        user: String,
+        password: String,
+    },
+    /// From a link that `pflex up` printed.
+    Code(String),
+}
+
+/// Why a login failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoginError {
+    /// The cluster rejected the name, password or code.
+    #[error("{0}")]
+    Refused(String),
+    #[error("this cluster has no users yet; run `pflex up` on its host and open the link that it prints")]
+    NoUsers,
+    #[error("too many logins are in progress; try again in a moment")]
+    Busy,
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("the console cannot store the session: {0}")]
+    Store(#[from] StoreError),
+}
+
+/// An API client that authenticates with a cluster token.
+#[derive(Clone)]
+pub(crate) struct ApiClient {
+    caller: Caller,
+    /// Name and role as last confirmed by the cluster.
+    identity: Arc<Mutex<Option<(String, UserRole)>>>,
+}
+
+impl ApiClient {
+    /// Returns the token's user and role, or `None` if the cluster rejects the token. While the cluster is
+    /// unresponsive, returns the last known identity so that the outage can be inspected.
+    pub(crate) async fn identify(&self, is_unresponsive: bool) -> Result<Option<(String, UserRole)>, MdmError> {
+        let before = self.identity().clone();
+        let short = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
+        let caller = if is_unresponsive && before.is_some() { &short } else { &self.caller };
+        let now = match ask!(caller, UsersClient.who_am_i(WhoAmIRequest {})) {
+            Ok(who) if who.role() == UserRole::Unspecified => None,
+            Ok(who) => Some((who.name.clone(), who.role())),
+            Err(error) if is_logged_out(&error) => None,
+            Err(MdmError::NoLeader { .. } | MdmError::Unknown { .. }) if before.is_some() => before,
+            Err(error) => return Err(error),
+        };
+        self.identity().clone_from(&now);
+        Ok(now)
+    }
+
+    pub(crate) fn caller(&self) -> Caller {
+        self.caller.clone()
+    }
+
+    fn identity(&self) -> std::sync::MutexGuard<'_, Option<(String, UserRole)>> {
+        self.identity.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+/// All sessions and cached API clients of this console.
+pub(crate) struct Sessions {
+    open: Mutex<HashMap<[u8; 32], Arc<Session>>>,
+    /// Cached API clients by token, least recently used first.
+    api_clients: Mutex<Vec<(Bearer, ApiClient)>>,
+    logins: Semaphore,
+    store: Store,
+    name: String,
+    members: Vec<Endpoint>,
+    idle_timeout: Duration,
+    tls: TlsContext,
+}
+
+impl Sessions {
+    /// Loads the sessions that were open when the console stopped.
+    pub(crate) async fn open(
+        store: Store,
+        name: String,
+        members: Vec<Endpoint>,
+        idle_timeout: Duration,
+        tls: &TlsContext,
+    ) -> Result<Self, StoreError> {
+        let rows = store.sessions().await?;
+        let logins = Semaphore::new(MAX_LOGINS);
+        let sessions = Self {
+            open: Mutex::default(),
+            api_clients: Mutex::default(),
+            logins,
+            store,
+            name,
+            members,
+            idle_timeout,
+            tls: tls.clone(),
+        };
+        for row in rows {
+            if let Some(session) = Session::new(row, sessions.client()).await {
+                sessions.lock_sessions().insert(session.hash, Arc::new(session));
+            }
+        }
+        Ok(sessions)
+    }
+
+    /// Has the cluster check the credentials, and returns the value of a new cookie.
+    pub(crate) async fn login(&self, mdm: &MdmClient, with: Credentials, from: IpAddr) -> Result<String, LoginError> {
+        let _place = self.logins.try_acquire().map_err(|_| LoginError::Busy)?;
+        let address = from.to_string();
+        let request = match with {
+            Credentials::Password { user, password } => LoginRequest { user, password, address, code: String::new() },
+            Credentials::Code(code) => LoginRequest { code, address, ..LoginRequest::default() },
+        };
+        let caller = Caller::unauthenticated(mdm.clone());
+        let reply = ask!(caller, UsersClient.login(request)).map_err(|error| match error.code() {
+            Some(Code::Unimplemented) => LoginError::NoUsers,
+            Some(_) => LoginError::Refused(explain(&error)),
+            None => LoginError::Unreachable(explain(&error)),
+        })?;
+        let (cookie, now_ms) = (random(), formatting::now_ms());
+        let tokens = tokens(&reply, "").ok_or_else(|| LoginError::Refused(no_token().message().to_owned()))?;
+        let row = SessionRow {
+            hash: hash(&cookie),
+            user: reply.user,
+            role: reply.role,
+            csrf: random(),
+            access_token: tokens.access.to_string(),
+            access_until_ms: tokens.access_until_ms,
+            refresh_token: tokens.refresh,
+            seen_at_ms: now_ms,
+        };
+        self.store.put_session(row.clone()).await?;
+        let ended = self.evict_idle(now_ms);
+        if let Some(session) = Session::new(row, self.client()).await {
+            self.lock_sessions().insert(session.hash, Arc::new(session));
+        }
+        for session in ended {
+            self.remove(&session).await;
+        }
+        Ok(cookie)
+    }
+
+    /// Looks up the session of a cookie, and ends it if its idle timeout has passed.
+    pub(crate) async fn find(&self, cookie: &str, is_activity: bool) -> Option<Arc<Session>> {
+        self.find_by_hash(hash(cookie), is_activity).await
+    }
+
+    /// As [`find`](Self::find), for a caller that has another proof than the cookie.
+    pub(crate) async fn find_by_hash(&self, hash: [u8; 32], is_activity: bool) -> Option<Arc<Session>> {
+        let session = self.lock_sessions().get(&hash).cloned()?;
+        let now_ms = formatting::now_ms();
+        let seen_at_ms = session.seen_at_ms();
+        if self.is_idle(seen_at_ms, now_ms) {
+            self.logout(&session).await;
+            return None;
+        }
+        if is_activity {
+            session.touch(now_ms);
+            if now_ms / ACTIVITY_PERSIST_MS != seen_at_ms / ACTIVITY_PERSIST_MS {
+                self.persist(&session).await;
+            }
+        }
+        Some(session)
+    }
+
+    /// Persists a session. If that fails, the session still works until the console stops.
+    pub(crate) async fn persist(&self, session: &Session) {
+        if let Err(error) = self.store.put_session(session.row().await).await {
+            tracing::error!("cannot store a session: {error}: {:?}", std::error::Error::source(&error));
+        }
+    }
+
+    /// Ends the console session, and the cluster session in the background.
+    pub(crate) async fn logout(&self, session: &Arc<Session>) {
+        self.lock_sessions().remove(&session.hash);
+        self.remove(session).await;
+        let row = session.row().await;
+        let caller = Caller::unauthenticated(self.client());
+        // The page does not wait: if the cluster does not answer, its session expires anyway.
+        tokio::spawn(async move {
+            let caller = caller;
+            let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
+            if let Err(error) = ask!(caller, UsersClient.logout(request)) {
+                tracing::debug!("logout at the cluster failed; the session will expire: {error}");
+            }
+        });
+    }
+
+    async fn remove(&self, session: &Session) {
+        if let Err(error) = self.store.delete_session(session.hash).await {
+            tracing::error!("cannot delete an ended session: {error}: {:?}", std::error::Error::source(&error));
+        }
+    }
+
+    /// Removes and returns the expired sessions, and the longest idle one if the table is still full.
+    fn evict_idle(&self, now_ms: u64) -> Vec<Arc<Session>> {
+        let mut open = self.lock_sessions();
+        let mut ended: Vec<_> = open
+            .extract_if(|_, session| self.is_idle(session.seen_at_ms(), now_ms))
+            .map(|(_, session)| session)
+            .collect();
+        if open.len() >= MAX_SESSIONS
+            && let Some(oldest) = open.values().min_by_key(|session| session.seen_at_ms()).map(|session| session.hash)
+        {
+            ended.extend(open.remove(&oldest));
+        }
+        ended
+    }
+
+    fn is_idle(&self, seen_at_ms: u64, now_ms: u64) -> bool {
+        u128::from(now_ms.saturating_sub(seen_at_ms)) > self.idle_timeout.as_millis()
+    }
+
+    /// Returns the cached API client for this token, creating it if needed.
+    pub(crate) async fn api_client(&self, token: &Bearer) -> ApiClient {
+        let known = |programs: &mut Vec<(Bearer, ApiClient)>| {
+            let at = programs.iter().position(|(known, _)| known == token)?;
+            // Move the entry to the most recently used end.
+            let found = programs.remove(at);
+            let program = found.1.clone();
+            programs.push(found);
+            Some(program)
+        };
+        if let Some(program) = known(&mut self.api_clients()) {
+            return program;
+        }
+        let program = ApiClient { caller: Caller::for_user(self.client(), token).await, identity: Arc::default() };
+        let mut programs = self.api_clients();
+        if programs.len() >= MAX_API_CLIENTS {
+            programs.remove(0);
+        }
+        programs.push((token.clone(), program.clone()));
+        program
+    }
+
+    /// Creates an MDM client. Each user has their own, because cluster events name the user who opened it.
+    fn client(&self) -> MdmClient {
+        MdmClient::new(self.name.clone(), self.members.clone(), &self.tls)
+    }
+
+    fn api_clients(&self) -> std::sync::MutexGuard<'_, Vec<(Bearer, ApiClient)>> {
+        self.api_clients.lock().expect("no code panics while it holds this lock")
+    }
+
+    fn lock_sessions(&self) -> std::sync::MutexGuard<'_, HashMap<[u8; 32], Arc<Session>>> {
+        self.open.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+fn hash(cookie: &str) -> [u8; 32] {
+    digest(&SHA256, cookie.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// 32 random bytes in hexadecimal.
+fn random() -> String {
+    let bytes: [u8; 32] = rand::rng().random();
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("writing to a string does not fail");
+        text
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(cookie: &str, seen_at_ms: u64) -> SessionRow {
+        SessionRow {
+            hash: hash(cookie),
+            user: "alice".into(),
+            role: 1,
+            csrf: "c".into(),
+            access_token: Bearer::new(1, [7; 32]).to_string(),
+            access_until_ms: u64::MAX,
+            refresh_token: "r".into(),
+            seen_at_ms,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restart_logs_nobody_out_and_an_idle_session_ends() {
+        let store = Store::in_memory();
+        let now_ms = formatting::now_ms();
+        store.put_session(row("busy", now_ms - 50_000)).await.unwrap();
+        store.put_session(row("idle", now_ms - 70_000)).await.unwrap();
+        let open = Sessions::open(
+            store.clone(),
+            "mgmt1".into(),
+            Vec::new(),
+            Duration::from_secs(60),
+            &TlsContext::plaintext(),
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            open.find("busy", false).await.unwrap().seen_at_ms(),
+            now_ms - 50_000,
+            "a live update is no activity"
+        );
+        assert!(open.find("busy", true).await.unwrap().seen_at_ms() >= now_ms);
+        assert!(open.find("idle", true).await.is_none());
+        assert!(open.find("guessed", true).await.is_none());
+        let kept: Vec<_> = store.sessions().await.unwrap().into_iter().map(|row| row.hash).collect();
+        assert_eq!(kept, [hash("busy")]);
+    }
+}

@@ -1,0 +1,176 @@
+//! What surrounds every action: the check of its fields, and the warnings that the command line gives for the same change
+//! (`pflex_common::safety_warnings`). A person is asked before a risky change; a program is warned, because it has always gone on.
+
+use std::time::Duration;
+
+use pflex_common::{net::Endpoint, safety_warnings};
+use pflex_proto::pb::{
+    Access, ListRequest, SdcStatsRequest, SnapshotsRequest, admin_client::AdminClient,
+    sdc_management_client::SdcManagementClient, snapshots_client::SnapshotsClient,
+};
+use serde_json::Value;
+
+use super::{
+    ActionError, ActionParams,
+    definitions::{Action, SnapshotVerb, Verb},
+    execute::perform,
+    mappings::{self, find_client, find_volume},
+};
+use crate::{
+    cluster::ask,
+    login::{Notice, Viewer},
+    web::{App, unknown_fields},
+};
+
+/// For a client to report its connections. One that does not answer has none that could fail.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Protections that the command line has as flags. An action refuses an unknown field that begins with one of these.
+const PROTECTIONS: [&str; 8] =
+    ["access", "bandwidth", "exclusive", "iops", "protect", "read_only", "retention", "token_mode"];
+
+/// Performs an action. `query` has the parameters of the URL, which no action takes.
+pub(crate) async fn run(
+    action: &Action,
+    app: &App,
+    viewer: &Viewer,
+    params: &ActionParams,
+    query: &ActionParams,
+) -> Result<Notice, ActionError> {
+    if !viewer.has_role(action.role) {
+        return Err(ActionError::InsufficientRole);
+    }
+    let unknown = unknown_fields(action, params, query)?;
+    let before = if action.verb == Verb::UnmapVolume { open_connections_warning(viewer, params).await } else { None };
+    let text = perform(action, app, viewer, params).await.map_err(|refusal| match refusal {
+        // A missing field is often a misspelt one.
+        ActionError::InvalidValue(why) if !unknown.is_empty() => ActionError::InvalidValue(format!(
+            "{why}; unknown fields: {}",
+            unknown_fields::format_names(unknown.iter().copied())
+        )),
+        other => other,
+    })?;
+    let warnings =
+        [before, warning_after(action.verb, viewer, params).await, unknown_fields::ignored_warning(&unknown)];
+    Ok(Notice { text, warnings: warnings.into_iter().flatten().collect() })
+}
+
+/// What a person must confirm before the action is performed, if anything.
+pub(crate) async fn risk(action: &Action, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    match action.verb {
+        _ if !viewer.has_role(action.role) => None,
+        Verb::MapVolume => extra_writer_warning(viewer, params).await,
+        Verb::UnmapVolume => open_connections_warning(viewer, params).await,
+        _ => None,
+    }
+}
+
+/// The names of the fields that will be ignored.
+fn unknown_fields<'a>(
+    action: &Action,
+    params: &'a ActionParams,
+    query: &'a ActionParams,
+) -> Result<Vec<&'a str>, ActionError> {
+    let is_known = |name: &str| action.fields.iter().any(|field| field.name == name);
+    let fields: Vec<_> = params.pairs().filter(|(name, _)| !is_known(name)).chain(query.pairs()).collect();
+    let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
+    let refuse = |names: &[&str]| {
+        let known = unknown_fields::format_names(action.fields.iter().map(|field| field.name));
+        let names = unknown_fields::format_names(names.iter().copied());
+        ActionError::InvalidValue(format!(
+            "unknown field {names}; nothing was changed; the body of {} takes {known}",
+            action.path
+        ))
+    };
+    for (name, value) in fields {
+        let value = Value::from(value);
+        if let Some(why) = unknown_fields::refusal(name, &value) {
+            return Err(ActionError::InvalidValue(why));
+        }
+        let is_protection = PROTECTIONS.iter().any(|it| name.starts_with(it)) && !name.starts_with("protection_domain");
+        if is_protection && unknown_fields::is_set(&value) {
+            return Err(refuse(&[name]));
+        }
+    }
+    // With its only field misspelt, an action would remove the setting that it was to change.
+    if !names.is_empty() && !action.fields.is_empty() && !params.pairs().any(|(name, _)| is_known(name)) {
+        return Err(refuse(&names));
+    }
+    Ok(names)
+}
+
+async fn extra_writer_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let (request, mut volume, sdc_id) = mappings::request(viewer, params).await.ok()?;
+    if request.exclusive
+        || request.access() != Access::ReadWrite
+        || safety_warnings::writers(&volume).any(|id| id == sdc_id)
+    {
+        return None;
+    }
+    volume.mappings.push(pflex_proto::pb::Mapping { sdc_id, access: request.access, ..Default::default() });
+    safety_warnings::several_writers(&volume).map(|warning| format!("after this, {warning}"))
+}
+
+async fn open_connections_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let volume = find_volume(viewer, &params.text("volume").ok()?).await.ok()?;
+    let sdc = find_client(viewer, &params.text("client").ok()?).await.ok()?;
+    let endpoint: Endpoint = sdc.addresses?.management.parse().ok()?;
+    let mut client = SdcManagementClient::new(endpoint.channel(viewer.caller.tls()));
+    let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
+    let served = stats.volumes.iter().find(|served| served.volume_id == volume.id)?;
+    safety_warnings::open_connections(&volume.name, &sdc.name, served.connections)
+}
+
+/// The change is done, so a failed lookup is no error.
+async fn warning_after(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let name = |field| params.raw(field).trim();
+    match verb {
+        Verb::MapVolume => safety_warnings::several_writers(&find_volume(viewer, name("volume")).await.ok()?),
+        Verb::CreateVolume | Verb::Snapshots(SnapshotVerb::Clone) => overcommit_warning(viewer, name("name")).await,
+        Verb::ResizeVolume => overcommit_warning(viewer, name("volume")).await,
+        Verb::DeleteVolume => {
+            let request = SnapshotsRequest { volume: name("volume").to_owned(), limit: 1, ..Default::default() };
+            let left = ask!(viewer.caller, SnapshotsClient.list(request)).ok()?.snapshots;
+            (!left.is_empty()).then(|| format!("the snapshots of volume {} stay and keep their space", name("volume")))
+        }
+        _ => None,
+    }
+}
+
+async fn overcommit_warning(viewer: &Viewer, volume: &str) -> Option<String> {
+    let pool_id = find_volume(viewer, volume).await.ok()?.pool_id;
+    let pools = ask!(viewer.caller, AdminClient.list_pools(ListRequest::default())).ok()?.pools;
+    safety_warnings::overcommitted(pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == pool_id))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::web::action::ACTIONS;
+
+    fn ignored(path: &str, body: Value) -> Result<String, String> {
+        let action = ACTIONS.iter().find(|action| action.path == path).unwrap();
+        let (params, query) = (ActionParams::from_json(body).unwrap(), ActionParams::default());
+        unknown_fields(action, &params, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
+    }
+
+    #[test]
+    fn an_unknown_field_is_ignored_only_if_that_is_harmless() {
+        assert_eq!(
+            ignored("volumes/create", json!({"name": "a", "note": "x", "encrypted": false})).unwrap(),
+            "encrypted note"
+        );
+        assert_eq!(ignored("volumes/limit", json!({"volume": "a", "iops": 5})).unwrap(), "");
+        for (path, body, named) in [
+            ("volumes/create", json!({"name": "a", "encrypted": true}), "`encrypted`"),
+            ("volumes/delete", json!({"volume": "a", "dry_run": true}), "`dry_run`"),
+            ("volumes/snapshot", json!({"volume": "a", "protect": "30d"}), "`protect`"),
+            ("volumes/snapshot", json!({"volume": "a", "protected_until": "1h"}), "`protected_until`"),
+            ("alerts/webhook", json!({"ulr": "https://example.org"}), "`ulr`"),
+        ] {
+            assert!(ignored(path, body).unwrap_err().contains(named), "{path}");
+        }
+    }
+}

@@ -1,0 +1,428 @@
+//! The console's lists: their titles, paths and rows, which are fetched as the logged-in user.
+
+pub(super) mod rows;
+pub(super) mod snapshot_schedules;
+pub(super) mod table;
+
+use pflex_common::mdm::MdmError;
+use pflex_proto::pb::{
+    ClusterStatusRequest, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest, ListPgsRequest,
+    ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole, admin_client::AdminClient,
+    cluster_client::ClusterClient, insight_client::InsightClient, refused_tokens_client::RefusedTokensClient,
+    snapshots_client::SnapshotsClient, tokens_client::TokensClient, users_client::UsersClient, work_client::WorkClient,
+};
+
+use super::App;
+use crate::{cluster::ask, login::Viewer};
+use rows::{
+    alert_row, client_row, device_row, event_row, job_row, key_row, limit_row, mapping_rows, member_row,
+    names_of_clients, pg_row, pool_row, refused_token_row, server_row, servers_of_devices, token_row, user_row,
+    volume_row,
+};
+use table::{Column, Table};
+
+/// Row limits for unbounded lists.
+const MAX_EVENTS: u32 = 4_096;
+const MAX_ALERTS: u32 = 5_000;
+const MAX_TOKENS: u32 = 1_000;
+
+/// Identifies a list by the kind of its objects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum List {
+    Volumes,
+    Pools,
+    Servers,
+    Devices,
+    Clients,
+    Members,
+    Rebuilds,
+    Alerts,
+    Events,
+    Users,
+    Keys,
+    PlacementGroups,
+    Mappings,
+    Limits,
+    Tokens,
+    RefusedTokens,
+    Schedules,
+}
+
+impl List {
+    pub(crate) const ALL: [Self; 17] = [
+        Self::Alerts,
+        Self::Volumes,
+        Self::Pools,
+        Self::Servers,
+        Self::Devices,
+        Self::Clients,
+        Self::Members,
+        Self::Rebuilds,
+        Self::Events,
+        Self::Users,
+        Self::Keys,
+        Self::PlacementGroups,
+        Self::Mappings,
+        Self::Limits,
+        Self::Tokens,
+        Self::RefusedTokens,
+        Self::Schedules,
+    ];
+
+    pub(crate) const fn path(self) -> &'static str {
+        match self {
+            Self::Volumes => "/volumes",
+            Self::Pools => "/pools",
+            Self::Servers => "/servers",
+            Self::Devices => "/devices",
+            Self::Clients => "/clients",
+            Self::Members => "/cluster",
+            Self::Rebuilds => "/rebuilds",
+            Self::Alerts => "/alerts",
+            Self::Events => "/events",
+            Self::Users => "/users",
+            Self::Keys => "/keys",
+            Self::PlacementGroups => "/groups",
+            Self::Mappings => "/mappings",
+            Self::Limits => "/limits",
+            Self::Tokens => "/tokens",
+            Self::RefusedTokens => "/refused-tokens",
+            Self::Schedules => "/schedules",
+        }
+    }
+
+    pub(crate) const fn title(self) -> &'static str {
+        match self {
+            Self::Volumes => "Volumes",
+            Self::Pools => "Pools",
+            Self::Servers => "Servers",
+            Self::Devices => "Devices",
+            Self::Clients => "Clients",
+            Self::Members => "Cluster",
+            Self::Rebuilds => "Rebuilds",
+            Self::Alerts => "Alerts",
+            Self::Events => "Events",
+            Self::Users => "Users",
+            Self::Keys => "Keys",
+            Self::PlacementGroups => "Placement groups",
+            Self::Mappings => "Mappings",
+            Self::Limits => "Limits",
+            Self::Tokens => "Tokens",
+            Self::RefusedTokens => "Refused tokens",
+            Self::Schedules => "Schedules",
+        }
+    }
+
+    /// Returns the type prefix in the cluster's object names, like `volume`; `None` if the objects have no detail page.
+    pub(crate) const fn noun(self) -> Option<&'static str> {
+        match self {
+            Self::Volumes => Some("volume"),
+            Self::Pools => Some("pool"),
+            Self::Servers => Some("sds"),
+            Self::Devices => Some("device"),
+            Self::Clients => Some("sdc"),
+            Self::Schedules => Some("schedule"),
+            Self::Members
+            | Self::Rebuilds
+            | Self::Alerts
+            | Self::Events
+            | Self::Users
+            | Self::Keys
+            | Self::PlacementGroups
+            | Self::Mappings
+            | Self::Limits
+            | Self::Tokens
+            | Self::RefusedTokens => None,
+        }
+    }
+
+    /// Whether the menu shows this list; the others are linked from related lists.
+    pub(crate) const fn is_in_menu(self) -> bool {
+        !matches!(
+            self,
+            Self::Keys
+                | Self::PlacementGroups
+                | Self::Mappings
+                | Self::Limits
+                | Self::Tokens
+                | Self::RefusedTokens
+                | Self::Schedules
+        )
+    }
+
+    /// Returns the related lists that this one links to.
+    pub(crate) const fn related(self) -> &'static [Self] {
+        match self {
+            Self::Pools => &[Self::PlacementGroups, Self::Rebuilds],
+            Self::PlacementGroups | Self::Rebuilds => &[Self::Pools],
+            Self::Members => &[Self::Tokens, Self::Limits],
+            Self::Tokens => &[Self::RefusedTokens, Self::Members],
+            Self::RefusedTokens => &[Self::Tokens],
+            Self::Limits => &[Self::Members],
+            Self::Users => &[Self::Keys],
+            Self::Keys => &[Self::Users],
+            Self::Volumes => &[Self::Mappings, Self::Schedules],
+            Self::Clients => &[Self::Mappings],
+            Self::Schedules => &[Self::Volumes],
+            Self::Mappings => &[Self::Volumes, Self::Clients],
+            Self::Servers | Self::Devices | Self::Alerts | Self::Events => &[],
+        }
+    }
+
+    /// Returns the minimum role for viewing the list, which the cluster enforces.
+    pub(crate) const fn role(self) -> UserRole {
+        match self {
+            Self::Users | Self::Keys => UserRole::Admin,
+            Self::Volumes
+            | Self::Pools
+            | Self::Servers
+            | Self::Devices
+            | Self::Clients
+            | Self::Members
+            | Self::Rebuilds
+            | Self::Alerts
+            | Self::Events
+            | Self::PlacementGroups
+            | Self::Mappings
+            | Self::Limits
+            | Self::Tokens
+            | Self::Schedules
+            | Self::RefusedTokens => UserRole::Monitor,
+        }
+    }
+
+    const fn columns(self) -> &'static [Column] {
+        match self {
+            Self::Volumes => &[
+                ("name", "Name"),
+                ("size_bytes", "Size"),
+                ("pool", "Pool"),
+                ("mapped_to", "Mapped to"),
+                ("created_at", "Created"),
+                ("allocated_bytes", "Allocated"),
+                ("reclaimable_bytes", "Reclaimable"),
+            ],
+            Self::Pools => &[
+                ("name", "Name"),
+                ("state", "State"),
+                ("used_bytes", "Used"),
+                ("provisioned_bytes", "Provisioned"),
+                ("copies", "Copies"),
+                ("placement_groups", "PGs"),
+                ("capacity_bytes", "Capacity"),
+                ("writable_bytes", "Available"),
+            ],
+            Self::Servers => &[
+                ("name", "Name"),
+                ("state", "State"),
+                ("devices", "Devices"),
+                ("leads", "Primary PGs"),
+                ("in_sync", "In-sync replicas"),
+                ("joining", "Resyncing replicas"),
+                ("address", "Address"),
+                ("version", "Version"),
+            ],
+            Self::Devices => &[
+                ("id", "Device"),
+                ("state", "State"),
+                ("server", "Server"),
+                ("pool", "Pool"),
+                ("capacity_bytes", "Capacity"),
+                ("path", "Path"),
+                ("remark", "Details"),
+            ],
+            Self::Clients => &[
+                ("name", "Name"),
+                ("state", "State"),
+                ("volumes", "Volumes"),
+                ("approved", "Approved"),
+                ("address", "Address"),
+                ("version", "Version"),
+            ],
+            Self::Members => {
+                &[("mdm", "MDM"), ("role", "Role"), ("state", "State"), ("lag", "Lag"), ("address", "Address")]
+            }
+            Self::Rebuilds => &[
+                ("pool", "Pool"),
+                ("kind", "Kind"),
+                ("state", "State"),
+                ("groups_done", "PGs done"),
+                ("groups_left", "PGs left"),
+                ("bytes_per_second", "Bytes per second"),
+                ("eta", "Time left"),
+                ("started_at", "Started"),
+                ("remark", "Details"),
+            ],
+            Self::Alerts => &[
+                ("id", "Alert"),
+                ("state", "State"),
+                ("severity", "Severity"),
+                ("object", "Object"),
+                ("text", "Message"),
+                ("rule", "Rule"),
+                ("raised_at", "Raised"),
+                ("resolved_at", "Resolved"),
+                ("acknowledged_by", "Acknowledged by"),
+            ],
+            Self::Users => &[
+                ("name", "Name"),
+                ("state", "State"),
+                ("role", "Role"),
+                ("last_login_at", "Last login"),
+                ("sessions", "Sessions"),
+                ("keys", "Keys"),
+                ("created_at", "Created"),
+            ],
+            Self::Keys => &[
+                ("name", "Name"),
+                ("role", "Role"),
+                ("user", "Created by"),
+                ("valid_for", "Valid for"),
+                ("created_at", "Created"),
+            ],
+            Self::PlacementGroups => &[
+                ("id", "PG"),
+                ("state", "State"),
+                ("pool", "Pool"),
+                ("primary_device", "Primary"),
+                ("in_sync", "In sync"),
+                ("copies", "Replicas"),
+            ],
+            Self::Mappings => &[
+                ("volume", "Volume"),
+                ("client", "Client"),
+                ("access", "Access"),
+                ("iops_limit", "Requests per second"),
+                ("bandwidth_limit", "Bytes per second"),
+            ],
+            Self::Schedules => snapshot_schedules::COLUMNS,
+            Self::Limits => {
+                &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
+            }
+            Self::Tokens => &[
+                ("id", "Token"),
+                ("state", "State"),
+                ("client", "Client"),
+                ("volume_id", "Volume id"),
+                ("remaining_ms", "Expires in"),
+                ("reads", "Reads"),
+                ("writes", "Writes"),
+                ("read_bytes", "Read"),
+                ("written_bytes", "Written"),
+            ],
+            Self::RefusedTokens => &[
+                ("client", "Claimed client"),
+                ("address", "Address"),
+                ("forged", "Forged"),
+                ("replayed", "Replayed"),
+                ("foreign", "Wrong cluster"),
+                ("expired", "Expired"),
+                ("revoked", "Revoked"),
+                ("since_last_ms", "Time since last"),
+            ],
+            Self::Events => &[
+                ("at", "When"),
+                ("severity", "Severity"),
+                ("object", "Object"),
+                ("what", "What"),
+                ("who", "Who"),
+                ("revision", "Revision"),
+            ],
+        }
+    }
+
+    /// Fetches all rows, or the row of `name`. An unknown name yields the cluster's error.
+    pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
+        let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
+        let view = app.monitor.view();
+        let reading = view.reading.clone().unwrap_or_default();
+        let mut warning = None;
+        let rows = match self {
+            Self::Volumes => {
+                let mut volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
+                // Snapshots are listed on their volume's page while that volume exists.
+                let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
+                volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
+                let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
+                warning = pflex_common::safety_warnings::without_data(&empty.collect::<Vec<_>>());
+                let clients = names_of_clients(&reading);
+                volumes.iter().map(|volume| volume_row(volume, &clients, &reading)).collect()
+            }
+            Self::Mappings => {
+                let volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
+                let clients = names_of_clients(&reading);
+                volumes.iter().flat_map(|volume| mapping_rows(volume, &clients)).collect()
+            }
+            Self::Pools => {
+                let pools = ask!(caller, AdminClient.list_pools(list))?.pools;
+                pools.iter().filter_map(pool_row).collect()
+            }
+            Self::Servers => {
+                let servers = ask!(caller, AdminClient.list_sds(list))?.sds;
+                servers.iter().filter_map(server_row).collect()
+            }
+            Self::Devices => {
+                let servers = ask!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
+                let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
+                let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
+                wanted.map(|(row, device)| device_row(row, device, &reading)).collect()
+            }
+            Self::Clients => {
+                let clients = ask!(caller, AdminClient.list_sdcs(list))?.sdcs;
+                clients.iter().filter_map(client_row).collect()
+            }
+            Self::Members => {
+                let status = ask!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+                status.members.iter().map(member_row).collect()
+            }
+            Self::Rebuilds => {
+                let jobs = ask!(caller, WorkClient.list_rebuilds(ListRebuildsRequest::default()))?.rebuilds;
+                jobs.iter().rev().map(job_row).collect()
+            }
+            Self::Alerts => match app.store.alerts(MAX_ALERTS).await {
+                Ok(alerts) => alerts.iter().map(alert_row).collect(),
+                Err(error) => {
+                    tracing::error!("cannot read alerts: {error}: {:?}", std::error::Error::source(&error));
+                    view.alerts.iter().map(alert_row).collect()
+                }
+            },
+            Self::Events => {
+                let request = ListEventsRequest { limit: MAX_EVENTS, ..Default::default() };
+                let events = ask!(caller, InsightClient.events(request))?.events;
+                events.iter().rev().map(event_row).collect()
+            }
+            Self::Users => {
+                let users = ask!(caller, UsersClient.list_users(ListUsersRequest::default()))?.users;
+                users.iter().map(user_row).collect()
+            }
+            Self::Keys => {
+                let keys = ask!(caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
+                keys.iter().map(key_row).collect()
+            }
+            Self::PlacementGroups => {
+                let groups = ask!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
+                let servers = servers_of_devices(&reading);
+                groups.iter().map(|group| pg_row(group, &servers, &reading)).collect()
+            }
+            Self::Schedules => ask!(caller, SnapshotsClient.list_schedules(list))?
+                .schedules
+                .into_iter()
+                .map(snapshot_schedules::row)
+                .collect(),
+            Self::Limits => {
+                let limits = ask!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
+                limits.iter().map(limit_row).collect()
+            }
+            Self::Tokens => {
+                let request = ListTokensRequest { limit: MAX_TOKENS, ..Default::default() };
+                let reply = ask!(caller, TokensClient.list(request))?;
+                reply.tokens.iter().map(|token| token_row(token, reply.log_time_ms, &reading)).collect()
+            }
+            Self::RefusedTokens => {
+                let reply = ask!(caller, RefusedTokensClient.list(ListBadTokensRequest::default()))?;
+                reply.rows.iter().map(|row| refused_token_row(row, reply.log_time_ms, &reading)).collect()
+            }
+        };
+        Ok(Table { columns: self.columns(), rows, warning })
+    }
+}

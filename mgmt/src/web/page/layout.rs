@@ -1,0 +1,113 @@
+//! The common page frame: navigation, cluster health and the logged-in user.
+
+use axum::{
+    http::StatusCode,
+    response::{Html, IntoResponse as _, Response},
+};
+use maud::{DOCTYPE, Markup, html};
+
+use crate::{
+    cluster::ClusterView,
+    formatting,
+    login::Viewer,
+    web::{
+        App,
+        lists::{List, rows::role_name},
+    },
+};
+
+/// A page's own part.
+pub(crate) struct Page<'a> {
+    pub(crate) title: &'a str,
+    /// The address that the menu marks.
+    pub(crate) menu_path: &'a str,
+    pub(crate) body: Markup,
+}
+
+/// Renders a whole page for a logged-in user.
+pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
+    let view = app.monitor.view();
+    let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
+    let open = view.alerts.iter().filter(|alert| alert.acknowledged.is_none()).count();
+    let item = |href: &str, title: &str| {
+        html! { a href=(href) aria-current=[(page.menu_path == href).then_some("page")] { (title) } }
+    };
+    let body = html! {
+        a.skip href="#main" { "Skip to content" }
+        header {
+            a.brand href="/" { "pflex" }
+            nav aria-label="Pages" {
+                (item("/", "Overview"))
+                @for list in List::ALL.into_iter().filter(|list| list.is_in_menu() && viewer.has_role(list.role())) {
+                    a href=(list.path()) aria-current=[(page.menu_path == list.path()).then_some("page")] {
+                        (list.title())
+                        @if matches!(list, List::Alerts) { span #alert-count data-live { @if open > 0 { span.count { (open) } } } }
+                    }
+                }
+                (item("/why", "Why"))
+            }
+            form.who method="post" action="/logout" {
+                input type="hidden" name="csrf" value=(viewer.csrf());
+                span { (viewer.name) " · " (role_name(viewer.role)) }
+                button.plain { "Log out" }
+            }
+        }
+        // The overview has its own, larger health display.
+        @if page.menu_path != "/" { section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view)) } }
+        p #unheard .notice.bad role="alert" hidden { "The console is not responding; this page may be out of date." }
+        main #main tabindex="-1" {
+            @if let Some(notice) = notice {
+                p.notice role="status" { (notice.text) }
+                @for warning in notice.warnings { p.notice.bad role="alert" { "Warning: " (warning) "." } }
+            }
+            (page.body)
+        }
+    };
+    Html(shell(page.title, true, &body).into_string()).into_response()
+}
+
+/// The state of the cluster in one line, on every page.
+fn health_line(view: &ClusterView) -> Markup {
+    let health = view.reading.as_ref().map_or("", |reading| reading.health());
+    html! {
+        @if let Some((since_ms, why)) = &view.unresponsive {
+            span.state.bad { "not responding" }
+            " The cluster has not answered for " (formatting::duration(formatting::now_ms().saturating_sub(*since_ms))) ": " (why) "."
+        } @else if health.is_empty() {
+            span.state.quiet { "waiting" } " Connecting to the cluster."
+        } @else {
+            span class={ "state " (crate::web::lists::table::Tone::from_state(health).class()) } { (health) }
+            @match view.alerts.first() {
+                Some(alert) => { " " (alert.finding.object) ": " (alert.finding.text) },
+                None => " No open alerts.",
+            }
+        }
+    }
+}
+
+/// Renders an error page, which needs no login.
+pub(crate) fn error_page(status: StatusCode, title: &str, why: &str) -> Response {
+    let body = html! {
+        main.alone { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } }
+    };
+    (status, Html(shell(title, false, &body).into_string())).into_response()
+}
+
+/// Renders the HTML document. With `is_live`, the page refreshes as the cluster changes.
+pub(crate) fn shell(title: &str, is_live: bool, body: &Markup) -> Markup {
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (title) " · pflex" }
+                link rel="stylesheet" href="/assets/style.css";
+                link rel="icon" href="/assets/icon.svg" type="image/svg+xml";
+                script src="/assets/live.js" defer {}
+            }
+            body data-follow=[is_live.then_some("/live")] { (body) }
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! List pages and form submission.
+
+use std::sync::Arc;
+
+use axum::{
+    Form,
+    extract::{Path, Query, State},
+    http::StatusCode,
+    response::{IntoResponse as _, Redirect, Response},
+};
+use maud::{Markup, html};
+use pflex_common::mdm::MdmError;
+use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient};
+use tonic::Code;
+
+use super::{
+    layout::{self, Page},
+    overview::alert_cards,
+};
+use crate::{
+    cluster::{ask, explain, is_logged_out},
+    login::Viewer,
+    web::{
+        App,
+        action::{ACTIONS, Action, ActionError, ActionParams, FormLocation, FormValues, form_values, forms, risk, run},
+        lists::{List, table},
+    },
+};
+
+/// The form field by which a person accepts the risk of an action.
+const CONFIRMED: &str = "confirmed";
+
+/// The page of a list.
+pub(crate) async fn list(
+    list: List,
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Query(query): Query<table::Query>,
+) -> Response {
+    let table = match list.table(&app, &viewer, "").await {
+        Ok(table) => table.filter_and_sort(&query),
+        Err(error) => return mdm_error_page(&error),
+    };
+    let view = app.monitor.view();
+    let known = view.reading.clone().unwrap_or_default();
+    // A webhook URL may contain a secret, so only administrators see it.
+    let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
+        Some(app.notifier.destinations().await)
+    } else {
+        None
+    };
+    let typed = if told.is_some() { form_values(&app.notifier).await } else { FormValues::new() };
+    let body = html! {
+        h1 { (list.title()) }
+        @if !list.related().is_empty() {
+            p { @for other in list.related() { a href=(other.path()) { (other.title()) } " " } }
+        }
+        @if let Some(told) = &told { p.hint {
+            @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
+        } }
+        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
+        @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
+        @if list == List::Members && viewer.has_role(UserRole::Admin) { (crate::web::backup_download::download_link()) }
+        (forms(FormLocation::List(list), "", &viewer, &known, &typed, &[]))
+        @if list == List::Alerts {
+            section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
+            h2 { "History" }
+        }
+        form.filter method="get" role="search" {
+            input type="hidden" name="sort" value=(query.sort);
+            input type="hidden" name="down" value=(query.down);
+            label { "Filter" input type="search" name="q" value=(query.q) autocomplete="off"; }
+            button.plain { "Apply" }
+        }
+        section #rows data-live { (table.markup(&query, &format!("/api/v1{}", list.path()))) }
+    };
+    layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
+}
+
+/// Renders the integrity check of the token audit log. It verifies the whole log, so automatic refreshes skip it.
+async fn audit(viewer: &Viewer) -> Markup {
+    let reply = match ask!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+        Ok(reply) => reply,
+        Err(error) => return html! { p.notice.bad { (explain(&error)) } },
+    };
+    html! {
+        @if reply.broken_at == 0 {
+            p.notice { "The token audit log is intact: the hash chain of its " (reply.records) " records is valid." }
+        } @else {
+            p.notice.bad { "The token audit log was altered: its hash chain breaks at record " (reply.broken_at) "." }
+        }
+        p.hint { "Latest hash; store it elsewhere to detect later changes to the log: " code { (reply.head) } }
+    }
+}
+
+/// Executes a submitted form.
+pub(crate) async fn perform(
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Path((list, verb)): Path<(String, String)>,
+    Form(pairs): Form<Vec<(String, String)>>,
+) -> Response {
+    let path = format!("{list}/{verb}");
+    let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
+        return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &path);
+    };
+    let mut given = ActionParams::from(pairs);
+    let (is_genuine, is_confirmed) = (viewer.is_csrf_valid(&given.take("csrf")), given.take(CONFIRMED) == "yes");
+    let back = match action.location {
+        FormLocation::Object(list) if !path.ends_with("/delete") => {
+            format!("{}/{}", list.path(), crate::web::percent_encode(given.raw(action.fields[0].name)))
+        }
+        FormLocation::Object(list) | FormLocation::List(list) => list.path().to_owned(),
+        FormLocation::Alert => List::Alerts.path().to_owned(),
+    };
+    if is_genuine
+        && !is_confirmed
+        && let Some(risk) = risk(action, &viewer, &given).await
+    {
+        let body = confirmation(action, &viewer, &given, &risk, &back);
+        return layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
+    }
+    let outcome = match is_genuine {
+        true => run(action, &app, &viewer, &given, &ActionParams::default()).await,
+        false => Err(ActionError::Csrf),
+    };
+    match outcome {
+        Ok(said) => {
+            if let Some(session) = &viewer.session {
+                session.set_notice(said);
+            }
+            Redirect::to(&back).into_response()
+        }
+        Err(ActionError::Cluster(error)) if is_logged_out(&error) => mdm_error_page(&error),
+        Err(refusal) => {
+            let body = html! {
+                h1 { (action.title) }
+                p.notice.bad role="alert" { "The action failed: " (refusal.to_string()) }
+                p { a href=(back) { "Back" } }
+            };
+            let mut response = layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
+            *response.status_mut() = status_of(&refusal);
+            response
+        }
+    }
+}
+
+/// Names the risk of an action, with a button that submits its form again.
+fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &str, back: &str) -> Markup {
+    html! {
+        h1 { (action.title) }
+        p.notice.bad role="alert" { "Nothing was changed yet: " (risk) "." }
+        form #confirm method="post" action={ "/do/" (action.path) } {
+            input type="hidden" name="csrf" value=(viewer.csrf());
+            input type="hidden" name=(CONFIRMED) value="yes";
+            @for (name, value) in given.pairs() { input type="hidden" name=(name) value=(value); }
+            button.grave { (action.title) " anyway" }
+        }
+        p { a href=(back) { "Cancel" } }
+    }
+}
+
+/// The status that fits a refusal.
+pub(crate) fn status_of(refusal: &ActionError) -> StatusCode {
+    match refusal {
+        ActionError::InvalidValue(_) => StatusCode::BAD_REQUEST,
+        ActionError::InsufficientRole | ActionError::Csrf => StatusCode::FORBIDDEN,
+        ActionError::Cluster(error) => status_of_error(error),
+        ActionError::Precondition(_) => StatusCode::CONFLICT,
+        ActionError::Failed(_) => StatusCode::BAD_GATEWAY,
+    }
+}
+
+pub(crate) fn status_of_error(error: &MdmError) -> StatusCode {
+    match error.code() {
+        None | Some(Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
+        Some(Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
+        Some(Code::PermissionDenied) => StatusCode::FORBIDDEN,
+        Some(Code::NotFound) => StatusCode::NOT_FOUND,
+        Some(Code::InvalidArgument) => StatusCode::BAD_REQUEST,
+        Some(Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
+        Some(Code::Internal | Code::Unknown | Code::DataLoss) => StatusCode::BAD_GATEWAY,
+        Some(_) => StatusCode::CONFLICT,
+    }
+}
+
+/// Renders the error page for a failed MDM call, or redirects to the login.
+pub(crate) fn mdm_error_page(error: &MdmError) -> Response {
+    if is_logged_out(error) {
+        return Redirect::to("/login").into_response();
+    }
+    let title = match error.code() {
+        Some(Code::NotFound) => "Not found",
+        Some(Code::PermissionDenied) => "Permission denied",
+        Some(_) | None => "The cluster request failed",
+    };
+    layout::error_page(status_of_error(error), title, &explain(error))
+}

@@ -1,0 +1,87 @@
+//! Which clients a volume is mapped to, and which volumes a client has, with the limits of each: part of the pages of both.
+
+use maud::{Markup, html};
+use pflex_common::mdm::MdmError;
+use pflex_proto::pb::{Access, ListRequest, Mapping, admin_client::AdminClient};
+
+use crate::{
+    cluster::{ClusterPoll, ask},
+    formatting,
+    login::Viewer,
+    web::{
+        lists::{List, rows::client_name},
+        percent_encode,
+    },
+};
+
+/// Maximum mappings on an object's page; the volume list has them all.
+const MAX_ROWS: usize = 500;
+
+/// Renders the mappings of a volume or client; `None` for other kinds of object.
+pub(crate) async fn section(
+    list: List,
+    name: &str,
+    viewer: &Viewer,
+    known: &ClusterPoll,
+) -> Option<Result<Markup, MdmError>> {
+    let (title, wanted) = match list {
+        List::Volumes => ("Mapped to clients", name),
+        List::Clients => ("Mapped volumes", ""),
+        _ => return None,
+    };
+    let request = ListRequest { stale: false, name: wanted.to_owned() };
+    let volumes = match ask!(viewer.caller, AdminClient.list_volumes(request)) {
+        Ok(reply) => reply.volumes,
+        Err(error) => return Some(Err(error)),
+    };
+    let mappings = volumes.iter().flat_map(|volume| volume.mappings.iter().map(move |mapping| (volume, mapping)));
+    let rows: Vec<_> = if list == List::Volumes {
+        mappings.map(|(_, mapping)| (link(List::Clients, &client_name(mapping.sdc_id, known)), mapping)).collect()
+    } else {
+        let mut clients = known.clients.iter().filter_map(|row| row.sdc.as_ref());
+        let id = clients.find(|sdc| sdc.name == name).map(|sdc| sdc.id);
+        let its = mappings.filter(|(_, mapping)| Some(mapping.sdc_id) == id);
+        its.map(|(volume, mapping)| (link(List::Volumes, &volume.name), mapping)).collect()
+    };
+    Some(Ok(html! {
+        h2 { (title) }
+        @if rows.is_empty() { p.hint { "No mappings." } } @else {
+            div.scroll tabindex="0" role="region" aria-label=(title) { table {
+                thead { tr { th scope="col" { "Name" } th scope="col" { "Access" } th scope="col" { "Limits" } } }
+                tbody { @for (name, mapping) in rows.iter().take(MAX_ROWS) {
+                    tr { td { (name) } td { (access(mapping)) } td { (limits(mapping)) } }
+                } }
+            } }
+        }
+        @if rows.len() > MAX_ROWS { p.hint { (rows.len() - MAX_ROWS) " more" } }
+    }))
+}
+
+pub(crate) fn link(list: List, name: &str) -> Markup {
+    html! { a href={ (list.path()) "/" (percent_encode(name)) } { (name) } }
+}
+
+fn access(mapping: &Mapping) -> &'static str {
+    if mapping.access() == Access::ReadOnly { "read-only" } else { "read-write" }
+}
+
+fn limits(mapping: &Mapping) -> String {
+    let iops = (mapping.iops_limit > 0).then(|| format!("{} requests/s", mapping.iops_limit));
+    let bandwidth = (mapping.bandwidth_limit > 0).then(|| format!("{}/s", formatting::size(mapping.bandwidth_limit)));
+    let limits: Vec<_> = iops.into_iter().chain(bandwidth).collect();
+    if limits.is_empty() { "none".to_owned() } else { limits.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_limits_that_are_set_are_shown() {
+        let said = |iops_limit, bandwidth_limit| limits(&Mapping { iops_limit, bandwidth_limit, ..Default::default() });
+        assert_eq!(
+            [said(0, 0), said(500, 0), said(500, 1 << 20)],
+            ["none", "500 requests/s", "500 requests/s, 1 MiB/s"]
+        );
+    }
+}

@@ -1,0 +1,12 @@
+//! The console's HTML pages and their sections.
+
+pub(crate) mod layout;
+pub(super) mod lists_and_forms;
+pub(super) mod mappings;
+pub(super) mod object_detail;
+pub(super) mod overview;
+pub(super) mod snapshots;
+pub(super) mod svg_chart;
+pub(super) mod topology_diagram;
+pub(super) mod trend_charts;
+pub(super) mod why;

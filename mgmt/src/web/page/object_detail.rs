@@ -1,0 +1,77 @@
+//! An object's detail page: properties, health explanation, actions and events.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Path, State},
+    http::StatusCode,
+    response::Response,
+};
+use maud::{Markup, html};
+use pflex_common::mdm::MdmError;
+use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
+
+use super::{
+    layout::{self, Page},
+    lists_and_forms::mdm_error_page,
+    mappings,
+    overview::event_list,
+    snapshots,
+    why::render_explanation,
+};
+use crate::{
+    cluster::{ask, explain},
+    login::Viewer,
+    web::{
+        App,
+        action::{FormLocation, FormValues, forms},
+        lists::List,
+    },
+};
+
+const MAX_EVENTS: u32 = 30;
+
+pub(crate) async fn object(
+    list: List,
+    noun: &'static str,
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Path(name): Path<String>,
+) -> Response {
+    let table = match list.table(&app, &viewer, &name).await {
+        Ok(table) => table,
+        Err(error) => return mdm_error_page(&error),
+    };
+    let Some(row) = table.rows.first() else {
+        return layout::error_page(StatusCode::NOT_FOUND, "Not found", &format!("{noun} “{name}” does not exist"));
+    };
+    let object = format!("{noun} {name}");
+    let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
+    let events = ask!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
+    let known = app.monitor.view().reading.clone().unwrap_or_default();
+    let mappings = mappings::section(list, &name, &viewer, &known).await;
+    let snapshots = if list == List::Volumes { Some(snapshots::fetch(&name, &viewer).await) } else { None };
+    let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
+    let body = html! {
+        p.crumbs { a href=(list.path()) { (list.title()) } }
+        h1 { (name) }
+        section #facts data-live {
+            dl { @for ((_, title), cell) in table.columns.iter().zip(row).skip(1) {
+                div { dt { (title) } dd { (cell.content()) } }
+            } }
+        }
+        (forms(FormLocation::Object(list), &name, &viewer, &known, &FormValues::new(), &choices))
+        @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
+        @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots::table))) } }
+        h2 { "Health details" }
+        section #why data-live { (or_error(render_explanation(&viewer, &object).await)) }
+        h2 { "Recent events" }
+        section #events data-live { (or_error(events)) }
+    };
+    layout::page(&app, &viewer, Page { title: &name, menu_path: list.path(), body })
+}
+
+/// Renders a failed section as its error, so that the rest of the page still shows.
+fn or_error(part: Result<Markup, MdmError>) -> Markup {
+    part.unwrap_or_else(|error| html! { p.notice.bad { (explain(&error)) } })
+}

@@ -1,0 +1,105 @@
+//! The "Why" page, which shows the cluster's explanation of an object's state, and links to it.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Query, State},
+    response::Response,
+};
+use maud::{Markup, html};
+use pflex_common::mdm::MdmError;
+use pflex_proto::pb::{Cause, WhyRequest, insight_client::InsightClient};
+use serde::Deserialize;
+
+use super::layout::{self, Page};
+use crate::{
+    cluster::{ask, explain},
+    formatting,
+    login::Viewer,
+    web::{
+        App,
+        lists::table::{self, Tone},
+        percent_encode,
+    },
+};
+
+/// Maximum causes shown: a cluster that has lost a data centre has one for each server.
+const MAX_CAUSES: usize = 500;
+/// The object kinds that the cluster can explain.
+const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set", "device", "pg", "mdm", "mgmt"];
+
+/// Returns the URL of an object's explanation; `None` for kinds without one, such as a user.
+pub(crate) fn address(object: &str) -> Option<String> {
+    let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
+    let asked = match kind {
+        "cluster" if name.is_empty() => object,
+        // A device is displayed with its server but looked up by id alone.
+        "device" => object.split(" of ").next()?,
+        // A numeric MDM name is a Raft member id, which has no explanation.
+        "mdm" if name.parse::<u64>().is_ok() => return None,
+        _ if KINDS.contains(&kind) && !name.is_empty() => object,
+        _ => return None,
+    };
+    Some(format!("/why?object={}", percent_encode(asked)))
+}
+
+/// Renders an object's name, linked to its explanation.
+pub(crate) fn object_link(object: &str) -> Markup {
+    html! { @match address(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(crate) struct Object {
+    pub(crate) object: String,
+}
+
+/// Serves the "Why" page.
+pub(crate) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<Object>) -> Response {
+    let object = if asked.object.trim().is_empty() { "cluster" } else { asked.object.trim() };
+    let answer = render_explanation(&viewer, object).await;
+    let body = html! {
+        h1 { "Why" }
+        form.filter method="get" role="search" {
+            label { "Object" input type="search" name="object" value=(object) placeholder="volume db" autocomplete="off"; }
+            button { "Explain" }
+        }
+        p.hint { "A name, or a kind and a name: " code { "volume db" } ", " code { "sds sds1" } ", " code { "device 3" } ", " code { "pg 1.17" } ", " code { "cluster" } "." }
+        section #why data-live { @match answer { Ok(markup) => (markup), Err(error) => p.notice.bad { (explain(&error)) } } }
+    };
+    layout::page(&app, &viewer, Page { title: "Why", menu_path: "/why", body })
+}
+
+/// Fetches and renders the cluster's explanation of an object.
+pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
+    let request = WhyRequest { stale: false, object: object.to_owned() };
+    let explanations = ask!(viewer.caller, InsightClient.why(request))?.explanations;
+    let since = |cause: &Cause| {
+        html! {
+            @if cause.at_ms > 0 { " " span.hint { (table::time(cause.at_ms))} }
+        }
+    };
+    Ok(html! {
+        @for explanation in &explanations {
+            p { strong { (explanation.object) } " is " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (formatting::state(&explanation.state)) } }
+            ul { @for cause in explanation.causes.iter().take(MAX_CAUSES) { li { (cause.what) (since(cause)) } } }
+            @if explanation.causes.len() > MAX_CAUSES { p.hint { (explanation.causes.len() - MAX_CAUSES) " more causes" } }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_explainable_objects_are_linked() {
+        assert_eq!(address("device 3 of sds sds1").unwrap(), "/why?object=device%203");
+        assert_eq!(address("volume a b&c").unwrap(), "/why?object=volume%20a%20b%26c");
+        assert_eq!(address("cluster").unwrap(), "/why?object=cluster");
+        for without in ["user alice", "mdm 1", "mdm", "token audit", "", "console mgmt1"] {
+            assert_eq!(address(without), None, "{without}");
+        }
+        assert_eq!(object_link("<b>").into_string(), "&lt;b&gt;");
+    }
+}

@@ -1,0 +1,6 @@
+//! Credentials and permissions: bearer tokens, join tokens, IO tokens and roles.
+
+pub mod bearer;
+pub mod io_token;
+pub mod join_token;
+pub mod roles;

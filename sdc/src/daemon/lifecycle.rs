@@ -1,0 +1,359 @@
+//! The SDC process lifecycle: bind ports, register, watch the map, serve applications, and shut down in the order
+//! described in the parent module.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use pflex_common::clock::MonotonicTime;
+use pflex_common::map;
+use pflex_common::mdm::MdmClient;
+use pflex_common::net::{self, TlsContext};
+use pflex_common::registration::Takeover;
+use pflex_common::shutdown::Shutdown;
+use pflex_common::telemetry;
+use pflex_common::tls::{self, ClientCertificates};
+use pflex_proto::ids::{ProcessId, SdcId};
+use pflex_proto::pb::ComponentKind;
+use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_rustls::rustls::ServerConfig;
+use tracing::{info, warn};
+
+use super::{
+    Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError,
+    data_plane::DataPlane,
+    exports, io_rates, management_api,
+    mdm_requests::{self, Addresses},
+    offline_cache, reachability,
+    state_file::State,
+    volume_keys::WrappingKeys,
+};
+use crate::{
+    engine::{Engine, Identity, IoTimeouts, Routes, TokenKeeper, UnflushedMarks},
+    nbd::{NbdServer, ServerLimits},
+};
+
+/// How long running requests may take to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for an MDM before starting from the cache. Longer than most elections.
+const RESUME_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) async fn serve(
+    config: SdcConfig,
+    tls: TlsContext,
+    embedding: Option<Embedding>,
+    shutdown: Shutdown,
+) -> Result<(), SdcError> {
+    // A child token, because a superseded process shuts itself down.
+    let shutdown = shutdown.child_token();
+    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
+    // Cancelled when no IO is left, and by every return.
+    let idle = Shutdown::new();
+    let _at_return = idle.clone().drop_guard();
+    let mut state = State::open(&config.data_dir)?;
+    let certificates = config.nbd_tls.as_ref().map(|NbdTls { certificates, verify_clients }| {
+        tls::server(
+            certificates,
+            if *verify_clients { ClientCertificates::Required } else { ClientCertificates::NotRequested },
+        )
+    });
+    let certificates = certificates.transpose()?;
+    if config.serves_other_hosts_in_plain_text() {
+        warn!(
+            address = %config.nbd.listen,
+            "NBD has no TLS: anyone who can reach its port can use the volumes; set `nbd_tls`"
+        );
+    }
+    let keys = WrappingKeys::load(config.volume_key_file.clone())?;
+    let data = match &embedding {
+        Some(embedding) => DataPlane::borrowed(embedding.data.clone()),
+        None => DataPlane::start(config.data_threads)?,
+    };
+    let Ports { nbd, unix, management, control } = Ports::bind(&config, &data, embedding.is_none()).await?;
+    pflex_common::startup::announce_listening();
+    let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
+
+    // Remembers the members: the configured ones may all have been replaced when this process starts again.
+    let memory = config.data_dir.join("mdms");
+    let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), memory, &tls);
+    let (health, health_service) = management_api::health().await;
+    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), config.mdm.clone(), &tls);
+    let management_task = tokio::spawn(management_api::serve_health(
+        net::incoming(control, &tls),
+        reporter,
+        health_service.clone(),
+        shutdown.clone(),
+    ));
+
+    let (identity, cache) = tokio::select! {
+        () = shutdown.cancelled() => return Ok(()),
+        Err(unknown) = mdm_requests::check_client_exists(&client, &config), if embedding.is_some() => return Err(unknown),
+        known = identify(&client, &config, &mut state, &addresses) => known?,
+    };
+    let map = cache.as_ref().map(|cache| cache.map.clone());
+    let mut watcher = map::watch_from(map, client.clone(), ComponentKind::Sdc, identity.sdc.0, idle.clone());
+    tokio::select! {
+        () = shutdown.cancelled() => return Ok(()),
+        first = watcher.wait_for(Option::is_some) => if first.is_err() { return Ok(()) },
+    }
+    let keeper = Arc::new(TokenKeeper::default());
+    let engine = engine(&config, &tls, identity, &data);
+    let volumes = Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, keys.clone()));
+    if let Some(cache) = &cache {
+        cache.tokens().for_each(|token| keeper.resume(token));
+    }
+    volumes.apply_map(watcher.borrow_and_update().as_deref());
+
+    let takeover = Takeover::default();
+    let resumed = Arc::new(AtomicBool::new(cache.is_some()));
+    let follower = TaskInputs {
+        client,
+        config: config.clone(),
+        identity,
+        state,
+        addresses,
+        cache,
+        resumed: Arc::clone(&resumed),
+        watcher,
+        keeper,
+        volumes: Arc::clone(&volumes),
+        takeover: takeover.clone(),
+    };
+    let Tasks { generations, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
+    others.push(management_task);
+    others.push(tokio::spawn(keys.reload_periodically(shutdown.clone())));
+
+    let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
+    let rates = io_rates::Rates::default();
+    others.push(tokio::spawn(rates.clone().sample_periodically(Arc::clone(&volumes), shutdown.clone())));
+    let told = management_api::Management {
+        volumes: Arc::clone(&volumes),
+        nbd: server.clone(),
+        sdc: identity.sdc,
+        rates,
+        resumed,
+        started: Instant::now(),
+        unreachable,
+    };
+    let _published = told.publish();
+    others.push(tokio::spawn(management_api::serve(
+        net::incoming(management, &tls),
+        health_service,
+        told,
+        shutdown.clone(),
+    )));
+
+    let mut serving =
+        Vec::from_iter(nbd.map(|nbd| data.runtime().spawn(server.clone().serve_tcp(nbd, shutdown.clone()))));
+    if let Some(unix) = unix {
+        serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
+    }
+    management_api::set_serving(&health).await;
+    if let Some(embedding) = embedding
+        && embedding.ready.send(Arc::clone(&volumes)).is_ok()
+    {
+        shutdown.cancelled().await;
+    }
+    for task in serving {
+        // A panic is already logged; continue the orderly shutdown.
+        let _ = task.await;
+    }
+    // All writers have stopped. The next process inherits any writes that cannot be flushed now (S14).
+    let engine = Arc::clone(volumes.engine());
+    let settled = data.runtime().spawn(async move { tokio::time::timeout(DRAIN_TIMEOUT, engine.flush_all()).await });
+    let _ = settled.await;
+    idle.cancel();
+    let _locked = generations.await;
+    for task in others {
+        let _ = task.await;
+    }
+    volumes.engine().close_all();
+    if let Some(path) = &config.nbd_socket {
+        let _ = std::fs::remove_file(path);
+    }
+    if let Some(why) = takeover.why() {
+        offline_cache::remove(&config.data_dir);
+        return Err(SdcError::Superseded { name: config.name, why: why.to_owned() });
+    }
+    info!("SDC stopped");
+    Ok(())
+}
+
+/// The process's listeners, bound before the cluster is contacted.
+struct Ports {
+    nbd: Option<TcpListener>,
+    unix: Option<UnixListener>,
+    management: TcpListener,
+    control: TcpListener,
+}
+
+impl Ports {
+    async fn bind(config: &SdcConfig, data: &DataPlane, serves_nbd: bool) -> Result<Self, SdcError> {
+        Ok(Self {
+            nbd: if serves_nbd { Some(data.listen(config.nbd.listen.clone()).await?) } else { None },
+            unix: config.nbd_socket.clone().map(|path| data.listen_unix(path)).transpose()?,
+            management: net::listen("SDC management", &config.management.listen).await?,
+            control: net::listen("SDC control", &config.control.listen).await?,
+        })
+    }
+}
+
+/// Determines this process's identity. A start from the cache reuses the process id in the cached tokens; any other
+/// start registers as a new process.
+async fn identify(
+    client: &MdmClient,
+    config: &SdcConfig,
+    state: &mut State,
+    addresses: &Addresses,
+) -> Result<(Identity, Option<offline_cache::OfflineCache>), SdcError> {
+    let cache = cache_if_no_mdm_answers(client, config, state).await;
+    let process = cache.as_ref().map_or_else(|| ProcessId(uuid::Uuid::new_v4()), |cache| cache.owner.process);
+    let (cluster, sdc) = match &cache {
+        Some(cache) => (cache.owner.cluster, SdcId(cache.owner.sdc)),
+        None => {
+            // The cache belongs to the process being replaced and must not be used again.
+            offline_cache::remove(&config.data_dir);
+            let registered = mdm_requests::register(client, config, state, process, addresses).await?;
+            (registered.cluster, registered.sdc)
+        }
+    };
+    telemetry::set_attribute(telemetry::CLUSTER, cluster);
+    let boot = state.boot();
+    if cache.is_some() {
+        client.set_cluster(cluster);
+        client.set_generation(state.generation());
+        warn!(%sdc, %cluster, boot, nbd = %addresses.nbd, "no MDM answers; starting from the cached map and tokens");
+    } else {
+        info!(%sdc, %cluster, boot, nbd = %addresses.nbd, "SDC registered");
+    }
+    Ok((Identity { cluster, sdc, process, boot }, cache))
+}
+
+/// Returns the cached state if it is usable and no MDM answers.
+async fn cache_if_no_mdm_answers(
+    client: &MdmClient,
+    config: &SdcConfig,
+    state: &State,
+) -> Option<offline_cache::OfflineCache> {
+    match offline_cache::OfflineCache::load(state, MonotonicTime::now()) {
+        Ok(cache) => {
+            let answered =
+                tokio::time::timeout(RESUME_AFTER, mdm_requests::wait_for_mdm(client, config, state)).await.is_ok();
+            (!answered).then_some(cache)
+        }
+        Err(offline_cache::CacheError::Missing) => None,
+        Err(why) => {
+            info!(%why, "cannot use the offline-start cache; this start needs an MDM");
+            None
+        }
+    }
+}
+
+fn engine(config: &SdcConfig, tls: &TlsContext, identity: Identity, data: &DataPlane) -> Arc<Engine> {
+    let timeouts = IoTimeouts { io_deadline: config.io_deadline, full_wait: config.full_wait, ..IoTimeouts::default() };
+    data.enter(|| {
+        Engine::new(identity, timeouts, Arc::new(Routes::new(tls)), UnflushedMarks::in_dir(config.data_dir.clone()))
+    })
+}
+
+fn nbd_server(
+    config: &SdcConfig,
+    tls: &TlsContext,
+    certificates: Option<Arc<ServerConfig>>,
+    volumes: Arc<MappedVolumes>,
+) -> NbdServer<MappedVolumes> {
+    let limits = ServerLimits {
+        drain_timeout: DRAIN_TIMEOUT,
+        busy_poll: config.busy_poll,
+        own_user_only: config.nbd_own_user_only,
+        trust_loopback: tls.trusts_loopback(),
+        ..ServerLimits::default()
+    };
+    let server = NbdServer::new(volumes, limits);
+    match certificates {
+        Some(certificates) => server.with_tls(certificates),
+        None => server,
+    }
+}
+
+/// The inputs of the background tasks: map watch, token renewal, re-registration and health reports.
+struct TaskInputs {
+    client: MdmClient,
+    config: SdcConfig,
+    identity: Identity,
+    state: State,
+    addresses: Addresses,
+    cache: Option<offline_cache::OfflineCache>,
+    /// Whether the process started from the cache and has not registered yet.
+    resumed: Arc<AtomicBool>,
+    watcher: map::Watcher,
+    keeper: Arc<TokenKeeper>,
+    volumes: Arc<MappedVolumes>,
+    takeover: Takeover,
+}
+
+/// The tasks started by a [`TaskInputs`].
+struct Tasks {
+    /// Yields the state that holds the data directory's lock.
+    generations: JoinHandle<State>,
+    /// The servers that this client does not reach.
+    unreachable: watch::Receiver<reachability::UnreachableServers>,
+    others: Vec<JoinHandle<()>>,
+}
+
+impl TaskInputs {
+    /// Starts the tasks. Those needed to drain IO run until `idle`, the others until `shutdown`.
+    fn start(self, data: &DataPlane, shutdown: &Shutdown, idle: &Shutdown) -> Tasks {
+        let Self { client, config, identity, state, addresses, cache, resumed, watcher, keeper, volumes, takeover } =
+            self;
+        let Identity { cluster, sdc, process, .. } = identity;
+        let owner = offline_cache::Owner::new(&state, cluster, sdc, process);
+        let cache_writer = offline_cache::CacheWriter::new(config.data_dir.clone(), owner, cache.as_ref());
+        let ended = tokio::spawn({
+            let (takeover, shutdown) = (takeover.clone(), shutdown.clone());
+            async move {
+                tokio::select! {
+                    () = shutdown.cancelled() => {}
+                    () = takeover.declared() => shutdown.cancel(),
+                }
+            }
+        });
+        let source = mdm_requests::LeaderTokens::new(client.clone(), identity, takeover, Arc::clone(&cache_writer));
+        let tokens = data.runtime().spawn({
+            let idle = idle.clone();
+            async move { keeper.run(source, idle).await }
+        });
+        let (missing, unreached) = watch::channel(reachability::UnreachableServers::default());
+        let reporting = mdm_requests::HealthReportTask {
+            client: client.clone(),
+            identity,
+            name: config.name.clone(),
+            volumes: Arc::clone(&volumes),
+            unreachable: unreached.clone(),
+            map: watcher.clone(),
+        };
+        let registrations = mdm_requests::Reregistration {
+            client,
+            config,
+            state,
+            process,
+            addresses,
+            engine: Arc::clone(volumes.engine()),
+            cache_writer: Arc::clone(&cache_writer),
+            resumed,
+        };
+        let generations = tokio::spawn(registrations.run(watcher.clone(), shutdown.clone()));
+        let cache_writer = tokio::spawn(cache_writer.run(watcher.clone(), idle.clone()));
+        let reports = tokio::spawn(reporting.run(shutdown.clone()));
+        let engine = Arc::clone(volumes.engine());
+        let reaching = tokio::spawn(reachability::monitor(engine, watcher.clone(), missing, shutdown.clone()));
+        let following = tokio::spawn(exports::follow(volumes, watcher, idle.clone()));
+        Tasks {
+            generations,
+            unreachable: unreached,
+            others: vec![ended, tokens, cache_writer, reports, reaching, following],
+        }
+    }
+}

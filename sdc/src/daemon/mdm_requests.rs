@@ -1,0 +1,418 @@
+//! The SDC's requests to the MDM: registration, tokens and health reports.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use pflex_common::clock::{MonotonicTime, wall_ms};
+use pflex_common::host;
+use pflex_common::map;
+use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
+use pflex_common::net::Endpoint;
+use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
+use pflex_common::shutdown::Shutdown;
+use pflex_proto::auth::io_token::{KEY_SIZE, Rights, TokenKey};
+use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
+use pflex_proto::pb::discovery_client::DiscoveryClient;
+use pflex_proto::pb::liveness_client::LivenessClient;
+use pflex_proto::pb::tokens_client::TokensClient;
+use pflex_proto::pb::{
+    self, ComponentKind, HealthReport, IoPlan, IssueTokensReply, IssueTokensRequest, Metric, PlannedToken,
+    RegisterRequest,
+};
+use pflex_proto::status::Reason;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tracing::{debug, info, warn};
+
+use super::{
+    MappedVolumes, SdcConfig, SdcError,
+    offline_cache::CacheWriter,
+    reachability::{self, UnreachableServers},
+    state_file::State,
+};
+use crate::engine::{
+    Engine, Identity,
+    tokens::{
+        TokenSource, VolumeToken,
+        per_io::{Plan, TokenResult},
+    },
+};
+
+/// For one request for tokens: far below the 45 s that tokens have left when it is made (S21).
+const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+/// Between two health reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry interval after a failed request.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Volumes with waiting IO in one report. The report stays small, so that it passes a link that drops large packets.
+const MAX_WAITING: usize = 4;
+/// Volumes without a key that one report names.
+const MAX_LOCKED: usize = 64;
+
+/// The addresses this process listens on, with the ports it really got.
+#[derive(Clone, Debug)]
+pub(super) struct Addresses {
+    /// Empty inside an application.
+    pub(super) nbd: String,
+    control: Endpoint,
+    management: Endpoint,
+}
+
+impl Addresses {
+    pub(super) fn bound(
+        config: &SdcConfig,
+        nbd: Option<&TcpListener>,
+        control: &TcpListener,
+        management: &TcpListener,
+    ) -> Self {
+        Self {
+            nbd: nbd.map(|nbd| advertised_address(&config.nbd, nbd).to_string()).unwrap_or_default(),
+            control: advertised_address(&config.control, control),
+            management: advertised_address(&config.management, management),
+        }
+    }
+}
+
+/// The ids assigned by registration.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Registered {
+    pub(super) cluster: ClusterId,
+    pub(super) sdc: SdcId,
+}
+
+/// Registers with the MDM, retrying indefinitely. Only permanent failures are returned.
+pub(super) async fn register(
+    client: &MdmClient,
+    config: &SdcConfig,
+    state: &mut State,
+    process: ProcessId,
+    addresses: &Addresses,
+) -> Result<Registered, SdcError> {
+    let request = register_request(config, state, process, addresses);
+    let registered = registration::register(client, state.cluster(), state.generation(), request).await;
+    let registration::Registered { cluster, reply } =
+        registered.map_err(|error| registration_error(error, config, state.dir()))?;
+    state.set_cluster(cluster)?;
+    state.raise_generation(ClusterGeneration(reply.cluster_generation))?;
+    state.raise_boot(reply.registrations)?;
+    Ok(Registered { cluster, sdc: SdcId(reply.id) })
+}
+
+/// Probes the MDMs with an identity query until one answers, without registering.
+pub(super) async fn wait_for_mdm(client: &MdmClient, config: &SdcConfig, state: &State) {
+    // A refusal also proves that an MDM is up; registration will report it.
+    let _ = registration::register(client, state.cluster(), state.generation(), identity_query(config)).await;
+}
+
+/// Asks until the MDMs answer, and fails if they have no client of this name. Cancel-safe.
+pub(super) async fn check_client_exists(client: &MdmClient, config: &SdcConfig) -> Result<(), SdcError> {
+    let call = |connection| async move { DiscoveryClient::new(connection).register(identity_query(config)).await };
+    loop {
+        match client.read(TOKEN_TIMEOUT, call).await {
+            Err(error) if error.reason() == Some(Reason::NotFound) => {
+                let why = format!("the cluster has no client of this name; run `pflex sdc add {}`", config.name);
+                return Err(SdcError::Refused { name: config.name.clone(), why });
+            }
+            Ok(_) | Err(MdmError::Refused(_)) => return Ok(()),
+            Err(MdmError::NoLeader { .. } | MdmError::Unknown { .. }) => tokio::time::sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+fn identity_query(config: &SdcConfig) -> RegisterRequest {
+    RegisterRequest {
+        kind: ComponentKind::Sdc.into(),
+        name: config.name.clone(),
+        process_id: ProcessId::default().as_bytes().to_vec(),
+        introduce: true,
+        ..Default::default()
+    }
+}
+
+fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Addresses) -> RegisterRequest {
+    RegisterRequest {
+        request: None,
+        kind: ComponentKind::Sdc.into(),
+        name: config.name.clone(),
+        process_id: process.as_bytes().to_vec(),
+        addresses: Some(pb::Addresses {
+            control: addresses.control.to_string(),
+            management: addresses.management.to_string(),
+            nbd: addresses.nbd.clone(),
+            ..Default::default()
+        }),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        devices: Vec::new(),
+        cluster_id: Vec::new(),
+        cluster_generation: 0,
+        introduce: false,
+        host: Some(host::info()),
+        registrations_seen: state.registrations(),
+        follows_doubling: true,
+        follows_layers: true,
+    }
+}
+
+/// Re-registers at each new cluster generation, since a restored cluster issues tokens only to clients that have done
+/// so (S19). A process that started without the MDMs (`resumed`) registers immediately. Ends on `shutdown` or a
+/// permanent failure.
+pub(super) struct Reregistration {
+    pub(super) client: MdmClient,
+    pub(super) config: SdcConfig,
+    pub(super) state: State,
+    pub(super) process: ProcessId,
+    pub(super) addresses: Addresses,
+    pub(super) engine: Arc<Engine>,
+    pub(super) cache_writer: Arc<CacheWriter>,
+    pub(super) resumed: Arc<AtomicBool>,
+}
+
+impl Reregistration {
+    /// Runs the loop, then returns the state so that the caller holds the directory lock until the process ends.
+    pub(super) async fn run(mut self, mut watcher: map::Watcher, shutdown: Shutdown) -> State {
+        loop {
+            if !self.resumed.load(Ordering::Relaxed) {
+                let ours = self.state.generation();
+                let newer = |map: &Option<Arc<map::ClusterMap>>| map.as_ref().is_some_and(|map| map.generation > ours);
+                tokio::select! {
+                    () = shutdown.cancelled() => return self.state,
+                    seen = watcher.wait_for(newer) => if seen.is_err() { return self.state },
+                }
+                warn!("the cluster was restored from a backup; registering again");
+            }
+            let registered = tokio::select! {
+                () = shutdown.cancelled() => return self.state,
+                registered = register(&self.client, &self.config, &mut self.state, self.process, &self.addresses) => registered,
+            };
+            match registered {
+                Ok(_registered) => {
+                    self.engine.raise_boot(self.state.boot());
+                    self.cache_writer.record_registration(&self.state);
+                }
+                Err(error) => {
+                    tracing::error!(error = &error as &dyn std::error::Error, "cannot register again with the MDM");
+                    shutdown.cancel();
+                    return self.state;
+                }
+            }
+            if self.resumed.swap(false, Ordering::Relaxed) {
+                info!(boot = self.state.boot(), "registered with the MDM after starting from the cache");
+            }
+        }
+    }
+}
+
+fn registration_error(error: RegistrationError, config: &SdcConfig, dir: PathBuf) -> SdcError {
+    let name = config.name.clone();
+    match error {
+        RegistrationError::OtherCluster { ours, theirs } => {
+            let members = config.mdm.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            SdcError::OtherCluster { dir, ours, members, theirs }
+        }
+        RegistrationError::Refused { why } | RegistrationError::ReportFirst { why } => SdcError::Refused { name, why },
+        RegistrationError::Superseded { why } => SdcError::Superseded { name, why },
+    }
+}
+
+/// Tokens from the MDM leader.
+#[derive(Debug)]
+pub(super) struct LeaderTokens {
+    client: MdmClient,
+    identity: Identity,
+    takeover: Takeover,
+    cache_writer: Arc<CacheWriter>,
+}
+
+impl LeaderTokens {
+    /// Creates a token source that caches issued tokens and signals `takeover` if another process of this SDC
+    /// supersedes this one (S9).
+    pub(super) const fn new(
+        client: MdmClient,
+        identity: Identity,
+        takeover: Takeover,
+        cache_writer: Arc<CacheWriter>,
+    ) -> Self {
+        Self { client, identity, takeover, cache_writer }
+    }
+}
+
+impl LeaderTokens {
+    async fn request_tokens(&self, volume_ids: Vec<u64>, plans: Vec<IoPlan>) -> anyhow::Result<IssueTokensReply> {
+        let call = |connection, id| {
+            let (volume_ids, plans) = (volume_ids.clone(), plans.clone());
+            let request = IssueTokensRequest {
+                request: Some(id),
+                sdc_id: self.identity.sdc.0,
+                process_id: self.identity.process.as_bytes().to_vec(),
+                volume_ids,
+                plans,
+                encrypts: true,
+            };
+            async move { TokensClient::new(connection).issue(request).await }
+        };
+        let reply = self.client.write(TOKEN_TIMEOUT, call).await.inspect_err(|error| {
+            // The refusal went through the Raft log, so it is authoritative.
+            if error.reason() == Some(Reason::StaleEpoch) {
+                self.takeover.declare(error.to_string());
+            }
+        });
+        reply.context("requesting IO tokens from the MDM")
+    }
+}
+
+impl TokenSource for LeaderTokens {
+    async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
+        let asked = MonotonicTime::now();
+        let reply = self.request_tokens(volumes.iter().map(|volume| volume.0).collect(), Vec::new()).await?;
+        for refusal in &reply.refused {
+            warn!(volume = refusal.volume_id, why = refusal.why, "the MDM refused an IO token for a volume");
+        }
+        let issued = reply.tokens.into_iter().map(|token| {
+            let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
+                .context("the MDM sent a token key that is not 32 bytes long")?;
+            Ok(VolumeToken { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
+        });
+        let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
+        self.cache_writer.record_tokens(&issued, asked);
+        Ok(issued)
+    }
+
+    async fn issue_for(&self, plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
+        let plan = |plan: &Plan| IoPlan {
+            volume_id: plan.volume.0,
+            device_id: plan.device.0,
+            operation_id: plan.operation.0,
+            write: plan.rights == Rights::ReadWrite,
+            from_byte: plan.from.0,
+            to_byte: plan.to.0,
+        };
+        let reply = self.request_tokens(Vec::new(), plans.iter().map(plan).collect()).await?;
+        anyhow::ensure!(
+            reply.planned.len() == plans.len(),
+            "the MDM returned an unexpected number of per-io tokens ({})",
+            reply.planned.len()
+        );
+        let planned = reply.planned.into_iter().map(|planned| match planned {
+            PlannedToken { token, why } if token.is_empty() => Err(why),
+            PlannedToken { token, .. } => Ok(token),
+        });
+        Ok(planned.collect())
+    }
+}
+
+/// The inputs of the health reporter.
+pub(super) struct HealthReportTask {
+    pub(super) client: MdmClient,
+    pub(super) identity: Identity,
+    pub(super) name: String,
+    pub(super) volumes: Arc<MappedVolumes>,
+    pub(super) unreachable: watch::Receiver<UnreachableServers>,
+    pub(super) map: map::Watcher,
+}
+
+impl HealthReportTask {
+    /// Reports health until `shutdown`: periodically, and immediately when the unreachable servers or missing volume
+    /// keys change.
+    pub(super) async fn run(mut self, shutdown: Shutdown) {
+        // Older leaders do not specify a report interval.
+        let mut next = Duration::ZERO;
+        // Promise only an interval that the leader requested: a client that misses its promise is considered silent.
+        let mut promised_ms = 0;
+        let mut locked = BTreeMap::new();
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(next) => {}
+                Ok(()) = self.unreachable.changed() => {}
+                () = self.volumes.locked_changed(&locked) => {}
+            }
+            let missing = self.unreachable.borrow_and_update().clone();
+            let before = std::mem::replace(&mut locked, self.volumes.locked());
+            for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
+                warn!(%volume, "cannot open a mapped volume: {why}");
+            }
+            let report = HealthReport {
+                kind: ComponentKind::Sdc.into(),
+                id: self.identity.sdc.0,
+                name: self.name.clone(),
+                process_id: self.identity.process.as_bytes().to_vec(),
+                metrics: metrics(&self.volumes),
+                wall_ms: 0,
+                next_ms: promised_ms,
+                follows_layers: true,
+                unreached: Vec::new(),
+                map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
+                waiting: waiting_io(&self.volumes),
+                disk: None,
+                volume_keys: Some(pb::VolumeKeyReport {
+                    fingerprints: self.volumes.keys().fingerprints(),
+                    locked: locked.len() as u32,
+                    locked_volume_ids: locked.keys().take(MAX_LOCKED).map(|volume| volume.0).collect(),
+                    why: locked.values().next().cloned().unwrap_or_default(),
+                }),
+            };
+            let call = |connection| {
+                // Computed per attempt, since the report may have waited for a leader.
+                let report =
+                    HealthReport { wall_ms: wall_ms(), unreached: reachability::report(&missing), ..report.clone() };
+                async move { LivenessClient::new(connection).report(report).await }
+            };
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                outcome = self.client.read(CallTimeouts::within(REPORT_INTERVAL / 2), call) => {
+                    let is_asked = outcome.is_ok();
+                    next = next_report_delay(outcome);
+                    promised_ms = if is_asked && next < REPORT_INTERVAL { next.as_millis() as u64 } else { 0 };
+                }
+            }
+        }
+    }
+}
+
+/// Returns the delay until the next report. IO does not depend on reports, so a failure is only logged at debug level.
+fn next_report_delay(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
+    match outcome {
+        Ok(reply) if reply.next_ms > 0 => Duration::from_millis(reply.next_ms).min(REPORT_INTERVAL),
+        Ok(_) => REPORT_INTERVAL,
+        Err(error) => {
+            debug!(%error, "cannot send the health report to the MDM");
+            RETRY_INTERVAL
+        }
+    }
+}
+
+/// The volumes whose IO has waited longest.
+fn waiting_io(volumes: &MappedVolumes) -> Vec<pb::WaitingIo> {
+    let volumes = volumes.engine().volumes();
+    let waiting = volumes.iter().filter_map(|volume| {
+        let (waited, why) = volume.statistics().long_wait()?;
+        Some(pb::WaitingIo { volume_id: volume.id().0, for_ms: waited.as_millis() as u64, why })
+    });
+    let mut waiting: Vec<_> = waiting.collect();
+    waiting.sort_by_key(|io| std::cmp::Reverse(io.for_ms));
+    waiting.truncate(MAX_WAITING);
+    waiting
+}
+
+fn metrics(volumes: &MappedVolumes) -> Vec<Metric> {
+    let (mut reads, mut writes, mut retries, mut errors) = (0, 0, 0, 0);
+    for volume in volumes.engine().volumes() {
+        let statistics = volume.statistics();
+        reads += statistics.reads.load(Ordering::Relaxed);
+        writes += statistics.writes.load(Ordering::Relaxed);
+        retries += statistics.retries.load(Ordering::Relaxed);
+        errors += statistics.errors.load(Ordering::Relaxed);
+    }
+    let metric = |name: &str, value: u64| Metric { name: name.to_owned(), value: value as f64 };
+    let own = vec![
+        metric("pflex.sdc.reads", reads),
+        metric("pflex.sdc.writes", writes),
+        metric("pflex.sdc.retries", retries),
+        metric("pflex.sdc.errors", errors),
+    ];
+    own.into_iter().chain(host::process_metrics()).collect()
+}

@@ -1,0 +1,337 @@
+//! The SDC's offline-start cache: its part of the map and its tokens, for restarting while no MDM answers.
+//!
+//! A process that uses cached tokens assumes the process id in them, so it must be the only one to do so (S9). Unless
+//! all of the following hold, the files are removed and the process waits for an MDM:
+//!
+//! - The files name this directory's lock inode (the process holds the lock) and the kernel's current boot id. A copied
+//!   directory has another inode, a cloned machine another boot id.
+//! - They match the cluster and generation in the state file (S19), are readable only by their owner, and are intact.
+//! - A token may still be valid: it was requested less than its lifetime ago by CLOCK_BOOTTIME. The servers check
+//!   expiry by log time.
+//! - The boot number is in the range of the registration that the files name, even after failed starts that never read
+//!   them (see `state`).
+//!
+//! The process registers as soon as an MDM answers. Either it gets a higher boot number, or another process has
+//! registered meanwhile; only one of them gets tokens, and the other exits. Files removed by hand and put back within a
+//! minute cannot be detected, so doing that to a directory in use is unsafe.
+//!
+//! Each file: magic `PFLEXKPT`, version (u32), CRC32C of what follows (u32), length of the JSON (u32), the JSON, and in the
+//! map's file a `pflex.ClusterMap` as protobuf. Little endian. Replaced whole, at most twice a second.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use pflex_common::clock::MonotonicTime;
+use pflex_common::display::format_duration;
+use pflex_common::durable_file::{self, DurableError};
+use pflex_common::map::{ClusterMap, Watcher};
+use pflex_common::shutdown::Shutdown;
+use pflex_proto::auth::io_token::{KEY_SIZE, TokenKey};
+use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
+use pflex_proto::pb;
+use prost::Message as _;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tracing::warn;
+
+use super::state_file::{LockId, State};
+use crate::engine::tokens::VolumeToken;
+
+const MAGIC: [u8; 8] = *b"PFLEXKPT";
+const VERSION: u32 = 1;
+const HEADER: usize = 20;
+const MAP: &str = "kept-map";
+const TOKENS: &str = "kept-tokens";
+/// Token lifetime (S21); older tokens are not used.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
+/// Between two writes of the files.
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Why the cache cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CacheError {
+    #[error("there is no cache")]
+    Missing,
+    #[error(transparent)]
+    File(#[from] DurableError),
+    #[error("{path} has mode {mode:o}, so other users may have read it")]
+    Mode { path: PathBuf, mode: u32 },
+    #[error("{path} is damaged: {what}")]
+    Damaged { path: PathBuf, what: &'static str },
+    #[error("{path} has format version {found}, but this release supports only {VERSION}")]
+    Newer { path: PathBuf, found: u32 },
+    #[error("the cache was written before a reboot, or on another host")]
+    OtherBoot,
+    #[error("the cache was copied from another directory")]
+    Copied,
+    #[error("the cache belongs to cluster {0}")]
+    OtherCluster(ClusterId),
+    #[error("the cache has cluster generation {theirs}, but this client has seen generation {ours}")]
+    OtherGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
+    #[error("the cached map and tokens were written by different processes")]
+    MixedProcesses,
+    #[error("the cached tokens have expired: the newest was requested {} ago", format_duration(*.0))]
+    Expired(Duration),
+    #[error("the client has restarted too often without reaching an MDM")]
+    BootNumbersExhausted,
+}
+
+/// Identifies the process that wrote the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Owner {
+    pub(super) cluster: ClusterId,
+    pub(super) generation: ClusterGeneration,
+    pub(super) sdc: u32,
+    pub(super) process: ProcessId,
+    /// The registration whose boot numbers this process may use.
+    registration: u64,
+    lock: LockId,
+    boot_id: String,
+}
+
+impl Owner {
+    /// Describes this process after registration.
+    pub(super) fn new(state: &State, cluster: ClusterId, sdc: SdcId, process: ProcessId) -> Self {
+        let (lock, boot_id) = (state.lock_id(), boot_id());
+        let (generation, registration) = (state.generation(), state.registrations());
+        Self { cluster, generation, sdc: sdc.0, process, registration, lock, boot_id }
+    }
+}
+
+/// A cached token. Must never be logged.
+#[derive(Clone, Serialize, Deserialize)]
+struct CachedToken {
+    volume: u64,
+    token: Vec<u8>,
+    key: [u8; KEY_SIZE],
+    /// CLOCK_BOOTTIME when it was asked for.
+    asked_ms: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct TokenFile {
+    owner: Owner,
+    tokens: Vec<CachedToken>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct MapFile {
+    owner: Owner,
+}
+
+/// The loaded cache.
+pub(super) struct OfflineCache {
+    pub(super) owner: Owner,
+    pub(super) map: ClusterMap,
+    tokens: Vec<CachedToken>,
+}
+
+impl OfflineCache {
+    /// Loads the cache from the directory of `state` if it is usable at `now`; otherwise removes it.
+    pub(super) fn load(state: &State, now: MonotonicTime) -> Result<Self, CacheError> {
+        let loaded = Self::load_from(&state.dir(), state, now);
+        if loaded.is_err() {
+            remove(&state.dir());
+        }
+        loaded
+    }
+
+    fn load_from(dir: &Path, state: &State, now: MonotonicTime) -> Result<Self, CacheError> {
+        let (MapFile { owner }, map) = read_file::<MapFile>(&dir.join(MAP))?;
+        let (TokenFile { owner: of_tokens, tokens }, _) = read_file::<TokenFile>(&dir.join(TOKENS))?;
+        if owner != of_tokens {
+            return Err(CacheError::MixedProcesses);
+        }
+        if owner.boot_id.is_empty() || owner.boot_id != boot_id() {
+            return Err(CacheError::OtherBoot);
+        }
+        if owner.lock != state.lock_id() {
+            return Err(CacheError::Copied);
+        }
+        if state.cluster() != Some(owner.cluster) {
+            return Err(CacheError::OtherCluster(owner.cluster));
+        }
+        if state.generation() != owner.generation {
+            return Err(CacheError::OtherGeneration { theirs: owner.generation, ours: state.generation() });
+        }
+        if state.registrations() != owner.registration {
+            return Err(CacheError::BootNumbersExhausted);
+        }
+        let age = |token: &CachedToken| now.since(MonotonicTime::from_start(Duration::from_millis(token.asked_ms)));
+        let youngest = tokens.iter().map(age).min().ok_or(CacheError::Missing)?;
+        if youngest >= TOKEN_LIFETIME {
+            return Err(CacheError::Expired(youngest));
+        }
+        let damaged = |what| CacheError::Damaged { path: dir.join(MAP), what };
+        let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("the map cannot be decoded"))?;
+        let map = ClusterMap::from_full(map).map_err(|_error| damaged("the map is invalid"))?;
+        let tokens = tokens.into_iter().filter(|token| age(token) < TOKEN_LIFETIME).collect();
+        Ok(Self { owner, map, tokens })
+    }
+
+    pub(super) fn tokens(&self) -> impl Iterator<Item = VolumeToken> {
+        self.tokens.iter().map(|token| VolumeToken {
+            volume: VolumeId(token.volume),
+            signed: token.token.clone(),
+            key: TokenKey::from_bytes(token.key),
+        })
+    }
+}
+
+/// Removes the cache, so that the next start waits for an MDM.
+pub(super) fn remove(dir: &Path) {
+    for name in [TOKENS, MAP] {
+        let _ = std::fs::remove_file(dir.join(name));
+    }
+}
+
+/// Writes the cache of a running process.
+pub(super) struct CacheWriter {
+    dir: PathBuf,
+    owner: Mutex<Owner>,
+    tokens: Mutex<HashMap<VolumeId, CachedToken>>,
+    changed: Notify,
+}
+
+impl std::fmt::Debug for CacheWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Keeping").field("dir", &self.dir).field("owner", &self.owner).finish_non_exhaustive()
+    }
+}
+
+impl CacheWriter {
+    /// Creates the writer, seeded with any previously cached tokens.
+    pub(super) fn new(dir: PathBuf, owner: Owner, cache: Option<&OfflineCache>) -> Arc<Self> {
+        let tokens = cache.map(|cache| cache.tokens.clone()).unwrap_or_default();
+        let tokens = Mutex::new(tokens.into_iter().map(|token| (VolumeId(token.volume), token)).collect());
+        Arc::new(Self { dir, owner: Mutex::new(owner), tokens, changed: Notify::new() })
+    }
+
+    /// Records a new registration. A restart before this is written finds the old registration in the cache and waits
+    /// for an MDM.
+    pub(super) fn record_registration(&self, state: &State) {
+        let mut owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner);
+        (owner.generation, owner.registration) = (state.generation(), state.registrations());
+        drop(owner);
+        self.changed.notify_one();
+    }
+
+    /// Caches tokens that were requested at `asked`.
+    pub(super) fn record_tokens(&self, issued: &[VolumeToken], asked: MonotonicTime) {
+        let asked_ms = asked.since_boot().as_millis() as u64;
+        let mut tokens = self.tokens();
+        for VolumeToken { volume, signed, key } in issued {
+            let (token, key) = (signed.clone(), *key.as_bytes());
+            tokens.insert(*volume, CachedToken { volume: volume.0, token, key, asked_ms });
+        }
+        drop(tokens);
+        self.changed.notify_one();
+    }
+
+    /// Writes what changes until `shutdown`.
+    pub(super) async fn run(self: Arc<Self>, mut watcher: Watcher, shutdown: Shutdown) {
+        let work = async {
+            let (mut map, mut tokens) = (Vec::new(), Vec::new());
+            loop {
+                let latest = watcher.borrow_and_update().clone();
+                (map, tokens) = {
+                    let cache_writer = Arc::clone(&self);
+                    let written = tokio::task::spawn_blocking(move || {
+                        cache_writer.write(latest.as_deref(), &mut map, &mut tokens);
+                        (map, tokens)
+                    });
+                    written.await.unwrap_or_default()
+                };
+                tokio::time::sleep(WRITE_INTERVAL).await;
+                tokio::select! {
+                    () = self.changed.notified() => {}
+                    changed = watcher.changed() => if changed.is_err() { self.changed.notified().await },
+                }
+            }
+        };
+        tokio::select! {
+            () = shutdown.cancelled() => {}
+            () = work => {}
+        }
+    }
+
+    /// Writes what differs from what was written last.
+    fn write(&self, map: Option<&ClusterMap>, last_map: &mut Vec<u8>, last_tokens: &mut Vec<u8>) {
+        let Some(map) = map else { return };
+        let owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let is_mapped = |volume: &VolumeId| {
+            map.volumes.get(volume).is_some_and(|volume| volume.mapping(SdcId(owner.sdc)).is_some())
+        };
+        let tokens = {
+            let mut held = self.tokens();
+            held.retain(|volume, _| is_mapped(volume));
+            let mut tokens: Vec<_> = held.values().cloned().collect();
+            tokens.sort_by_key(|token| token.volume);
+            tokens
+        };
+        let map = encode_file(&MapFile { owner: owner.clone() }, &map.subset_for(SdcId(owner.sdc)).encode_to_vec());
+        let tokens = encode_file(&TokenFile { owner, tokens }, &[]);
+        for (name, content, last) in [(MAP, map, last_map), (TOKENS, tokens, last_tokens)] {
+            if content == *last {
+                continue;
+            }
+            match durable_file::replace_private(&self.dir.join(name), &content) {
+                Ok(()) => *last = content,
+                // This only prevents a start without MDMs; the next change retries.
+                Err(error) => warn!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot write the offline-start cache; a restart will have to wait for an MDM"
+                ),
+            }
+        }
+    }
+
+    fn tokens(&self) -> MutexGuard<'_, HashMap<VolumeId, CachedToken>> {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+fn encode_file(json: &impl Serialize, rest: &[u8]) -> Vec<u8> {
+    let json = serde_json::to_vec(json).expect("plain data serializes as JSON");
+    let length = u32::try_from(json.len()).expect("the cache has a few kilobytes per volume").to_le_bytes();
+    let crc = crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&length), &json), rest);
+    [&MAGIC[..], &VERSION.to_le_bytes(), &crc.to_le_bytes(), &length, &json, rest].concat()
+}
+
+fn read_file<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<u8>), CacheError> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let mut content = durable_file::read_if_exists(path)?.ok_or(CacheError::Missing)?;
+    let path = || path.to_owned();
+    let mode = std::fs::metadata(path()).map_or(0, |file| file.permissions().mode() & 0o777);
+    if mode & 0o077 != 0 {
+        return Err(CacheError::Mode { path: path(), mode });
+    }
+    let damaged = |what| CacheError::Damaged { path: path(), what };
+    let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
+    let (Some(version), Some(crc), Some(length)) = (word(8), word(12), word(16)) else {
+        return Err(damaged("the file is too short"));
+    };
+    if content[..8] != MAGIC {
+        return Err(damaged("wrong magic number"));
+    }
+    if version != VERSION {
+        return Err(CacheError::Newer { path: path(), found: version });
+    }
+    if crc != crc32c::crc32c(&content[16..]) {
+        return Err(damaged("checksum mismatch"));
+    }
+    let end = HEADER.saturating_add(length as usize);
+    let json = content.get(HEADER..end).ok_or_else(|| damaged("invalid length"))?;
+    let json = serde_json::from_slice(json).map_err(|_error| damaged("invalid JSON"))?;
+    Ok((json, content.split_off(end)))
+}
+
+#[cfg(test)]
+mod tests;

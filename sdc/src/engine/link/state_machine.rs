@@ -1,0 +1,548 @@
+//! The protocol state machine of one connection to a device: turns requests into frames and frames into outcomes. It
+//! does no I/O, and time is an argument.
+//!
+//! Each volume in use has a session. A new session always has a higher generation than all earlier ones, so opening it
+//! fences requests sent earlier on any connection (S9). A newer token renews the session under the same generation;
+//! requests wait for that round trip, because the session key changes. Frames are sent in sequence number order. If the
+//! device cannot accept the newer token yet (it has no time stamp from the MDM leader that issued it), the existing
+//! session stays in use until the device reports that its token has expired.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use pflex_common::telemetry::trace::Context;
+use pflex_proto::auth::io_token::{SessionKey, TokenKey};
+use pflex_proto::codec::Wire;
+use pflex_proto::data::{
+    AllocationReply, AllocationRequest, CHANGES_SINCE, ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession,
+    ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken, WriteReply, WriteRequest, ZEROS_SINCE,
+    ZerosReply, ZerosRequest,
+};
+use pflex_proto::frame::{
+    FrameError, FrameHeader, FrameKind, HEADER_SIZE, TRACES_SINCE, TraceBytes, encode_frame, encode_traced_frame,
+};
+use pflex_proto::ids::{DeviceId, Generation, SessionId, VolumeId};
+use tokio::time::Instant;
+use tracing::debug;
+
+use super::{AttemptError, DeviceReply, Operation, Submission};
+use crate::{
+    engine::{Generations, routes::Routes},
+    socket_buffers::Output,
+};
+
+/// Delay before retrying a token renewal that was temporarily refused. Devices reach a new MDM leader within a few
+/// seconds, and the old token is valid for another 45 s.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+
+/// A request that was sent and awaits its reply.
+#[derive(Debug)]
+struct SentRequest {
+    submission: Submission,
+    session: SessionId,
+    at: Instant,
+}
+
+/// An `OpenSession` request in flight, which opens or renews a session.
+#[derive(Debug)]
+struct PendingOpen {
+    request_id: u64,
+    at: Instant,
+    generation: Generation,
+    /// Whether this is a renewal, which keeps the open session's generation and so fences nothing.
+    renews: bool,
+    key: TokenKey,
+    token_version: u64,
+}
+
+/// A session that is open.
+#[derive(Debug)]
+struct ActiveSession {
+    id: SessionId,
+    generation: Generation,
+    key: SessionKey,
+    sequence: u64,
+    token_version: u64,
+}
+
+/// The session state of one volume, created by its first request.
+#[derive(Debug, Default)]
+struct Session {
+    opened: Option<ActiveSession>,
+    opening: Option<PendingOpen>,
+    /// Requests that wait for `opening` to complete.
+    waiting: Vec<Submission>,
+    /// The earliest time to retry a renewal that the device temporarily refused.
+    renew_after: Option<Instant>,
+}
+
+impl Session {
+    /// Whether requests can be sent immediately: the session is open, and either uses the newest token or its renewal
+    /// is postponed.
+    fn is_ready(&self, newest_token: u64, now: Instant) -> bool {
+        let held_off = self.renew_after.is_some_and(|after| now < after);
+        self.opened.as_ref().is_some_and(|opened| opened.token_version == newest_token || held_off)
+    }
+}
+
+/// Why the connection must be closed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectionFault {
+    /// A frame is corrupt.
+    #[error("corrupt frame: {0}")]
+    Frame(#[from] FrameError),
+    /// A frame that an SDS never sends to a client.
+    #[error("unexpected {0:?} frame")]
+    Unexpected(FrameKind),
+    /// A session was not opened in time.
+    #[error("the device did not open a session in time")]
+    OpenTimeout,
+}
+
+/// The sessions and outstanding requests of one connection.
+#[derive(Debug)]
+pub(super) struct LinkState {
+    device: DeviceId,
+    /// Whether the negotiated protocol version supports trace contexts.
+    supports_traces: bool,
+    /// Whether the negotiated protocol version supports `ZerosRequest`.
+    supports_zeros: bool,
+    /// Whether the negotiated protocol version supports `ChangesRequest`.
+    supports_changes: bool,
+    generations: Arc<Generations>,
+    request_timeout: Duration,
+    next_request_id: u64,
+    sent: HashMap<u64, SentRequest>,
+    sessions: HashMap<VolumeId, Session>,
+    scratch: Vec<u8>,
+    /// Encoded frames that have not been written to the socket yet.
+    pub(super) output: Output,
+}
+
+impl LinkState {
+    /// Creates the state for a connection that negotiated protocol `version`.
+    pub(super) fn new(
+        device: DeviceId,
+        version: u16,
+        generations: Arc<Generations>,
+        request_timeout: Duration,
+    ) -> Self {
+        Self {
+            device,
+            supports_traces: version >= TRACES_SINCE,
+            supports_zeros: version >= ZEROS_SINCE,
+            supports_changes: version >= CHANGES_SINCE,
+            generations,
+            request_timeout,
+            next_request_id: 1,
+            sent: HashMap::new(),
+            sessions: HashMap::new(),
+            scratch: Vec::with_capacity(512),
+            output: Output::default(),
+        }
+    }
+
+    /// Whether no request or session open is in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        self.sent.is_empty() && self.sessions.values().all(|session| session.opening.is_none())
+    }
+
+    /// Sends a request, or queues it until its volume's session has been opened or renewed.
+    pub(super) fn submit(&mut self, submission: Submission, now: Instant) {
+        let volume = submission.request.auth.volume();
+        let wants_fence = matches!(submission.request.operation, Operation::Fence);
+        let newest = submission.request.auth.version();
+        let session = self.sessions.entry(volume).or_default();
+        match (&session.opening, &session.opened) {
+            (Some(opening), _) if wants_fence && opening.renews => {
+                session.waiting.push(submission);
+                self.open(volume, None, now);
+            }
+            (Some(_), _) => session.waiting.push(submission),
+            (None, Some(_)) if !wants_fence && session.is_ready(newest, now) => self.send(submission, now),
+            (None, Some(opened)) => {
+                let renews = (!wants_fence).then_some((opened.id, opened.generation));
+                session.waiting.push(submission);
+                self.open(volume, renews, now);
+            }
+            (None, None) => {
+                session.waiting.push(submission);
+                self.open(volume, None, now);
+            }
+        }
+    }
+
+    /// Sends the frame that opens a new session, or renews one.
+    fn open(&mut self, volume: VolumeId, renews: Option<(SessionId, Generation)>, now: Instant) {
+        let session = self.sessions.get_mut(&volume).expect("the caller created the session");
+        let Some(token) = session.waiting.first().and_then(|submission| submission.request.auth.token()) else {
+            return self.abandon(volume, &AttemptError::NoToken);
+        };
+        let request_id = self.next_request_id;
+        self.next_request_id += 1;
+        let generation = renews.map_or_else(|| self.generations.next(), |(_, generation)| generation);
+        let (key, token_version) = (token.key.clone(), token.version);
+        session.opening =
+            Some(PendingOpen { request_id, at: now, generation, renews: renews.is_some(), key, token_version });
+        let message =
+            OpenSession { volume, generation, token: token.signed.clone(), renews: renews.map(|(session, _)| session) };
+        self.scratch.clear();
+        encode_frame(FrameKind::OpenSession, request_id, &message, 0, &mut self.scratch);
+        self.output.put(&self.scratch);
+    }
+
+    /// Drops a volume's session and fails its queued requests with `error`. The next request opens a new session.
+    fn abandon(&mut self, volume: VolumeId, error: &AttemptError) {
+        if let Some(session) = self.sessions.remove(&volume) {
+            session.waiting.into_iter().for_each(|submission| submission.complete(Err(error.clone())));
+        }
+    }
+
+    /// Handles a refused `OpenSession`. After a temporary refusal of a renewal, queued requests are sent in the old
+    /// session; otherwise they fail.
+    fn opening_refused(&mut self, volume: VolumeId, refusal: Refusal, now: Instant) {
+        let session = self.sessions.get_mut(&volume).expect("the caller found the session");
+        let renews = session.opening.as_ref().is_some_and(|opening| opening.renews);
+        let can_wait = matches!(refusal.code, RefusalCode::NotReady | RefusalCode::Busy);
+        if !renews || !can_wait || session.opened.is_none() {
+            return self.abandon(volume, &AttemptError::Refused(refusal));
+        }
+        debug!(%volume, why = refusal.why, "the newer token cannot be used yet");
+        (session.opening, session.renew_after) = (None, Some(now + RENEWAL_RETRY_DELAY));
+        for submission in std::mem::take(&mut session.waiting) {
+            self.send(submission, now);
+        }
+    }
+
+    /// Sends a request in the open session of its volume.
+    fn send(&mut self, submission: Submission, now: Instant) {
+        // The caller was cancelled. Its write must not be sent: the fence for it may be queued right behind.
+        if submission.outcome.is_closed() {
+            return;
+        }
+        let request = &submission.request;
+        let volume = request.auth.volume();
+        let opened = self.sessions.get_mut(&volume).and_then(|session| session.opened.as_mut());
+        let opened = opened.expect("the caller checked that the session is open");
+        opened.sequence += 1;
+        let part = request.part;
+        let session = opened.id;
+        let io = IoHeader {
+            session,
+            session_sequence: opened.sequence,
+            volume,
+            pg: part.pg,
+            epoch: request.epoch,
+            chunk: part.chunk,
+            offset: part.offset,
+            length: part.length,
+        };
+        let request_id = self.next_request_id;
+        self.next_request_id += 1;
+        self.scratch.clear();
+        let (key, operation_token) = (&opened.key, &request.operation_token);
+        let trace = submission.trace.filter(|_| self.supports_traces).map(Context::to_bytes);
+        let from = (request_id, trace);
+        match &request.operation {
+            Operation::Read => {
+                let kinds = (FrameKind::Read, FrameKind::ReadWithToken);
+                encode_with_mac(&mut self.scratch, kinds, from, 0, key, ReadRequest { io }, operation_token);
+                self.output.put(&self.scratch);
+            }
+            Operation::Allocation => {
+                let kinds = (FrameKind::Allocation, FrameKind::AllocationWithToken);
+                encode_with_mac(&mut self.scratch, kinds, from, 0, key, AllocationRequest { io }, operation_token);
+                self.output.put(&self.scratch);
+            }
+            Operation::Changes(_) if !self.supports_changes => {
+                let why = "the server runs a release without snapshots; upgrade it".to_owned();
+                let refusal = Refusal { code: RefusalCode::BadRequest, config: None, why };
+                return submission.complete(Err(AttemptError::Refused(refusal)));
+            }
+            Operation::Changes(since) => {
+                let kinds = (FrameKind::Changes, FrameKind::ChangesWithToken);
+                encode_with_mac(
+                    &mut self.scratch,
+                    kinds,
+                    from,
+                    0,
+                    key,
+                    ChangesRequest { io, since: *since },
+                    operation_token,
+                );
+                self.output.put(&self.scratch);
+            }
+            Operation::Write(write) => {
+                let message = WriteRequest {
+                    io,
+                    operation: write.operation,
+                    low_water: write.low_water,
+                    kind: write.kind,
+                    fua: write.fua,
+                    checksums: write.checksums.clone(),
+                };
+                let kinds = (FrameKind::Write, FrameKind::WriteWithToken);
+                encode_with_mac(&mut self.scratch, kinds, from, write.data.len() as u32, key, message, operation_token);
+                self.output.put(&self.scratch);
+                self.output.put_bytes(write.data.clone());
+            }
+            Operation::Flush(volatility) => {
+                let message = FlushRequest { io, volatility: *volatility };
+                let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &message, out);
+                encode_traced_frame(FrameKind::Flush, request_id, trace, 0, &mut self.scratch, seal);
+                self.output.put(&self.scratch);
+            }
+            Operation::Zeros(_) if !self.supports_zeros => {
+                return submission.complete(Ok(DeviceReply::Zeros(ZerosReply::default())));
+            }
+            Operation::Zeros(chunks) => {
+                let message = ZerosRequest { io, chunks: *chunks };
+                let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &message, out);
+                encode_traced_frame(FrameKind::Zeros, request_id, trace, 0, &mut self.scratch, seal);
+                self.output.put(&self.scratch);
+            }
+            Operation::Fence => return submission.complete(Ok(DeviceReply::Done)),
+        }
+        self.sent.insert(request_id, SentRequest { submission, session, at: now });
+    }
+
+    /// Processes all complete frames in `input`. Returns how many bytes `input` must hold for the next call to
+    /// progress.
+    ///
+    /// # Errors
+    /// If a frame is corrupt or unexpected; the connection must then be closed.
+    pub(super) fn receive(&mut self, input: &mut BytesMut, now: Instant) -> Result<usize, ConnectionFault> {
+        loop {
+            let Some(header) = input.first_chunk::<HEADER_SIZE>() else { return Ok(HEADER_SIZE) };
+            let header = FrameHeader::parse(header)?;
+            let whole = HEADER_SIZE + header.rest_len();
+            if input.len() < whole {
+                return Ok(whole);
+            }
+            let mut frame = input.split_to(whole).freeze();
+            let payload = frame.split_off(HEADER_SIZE + header.body_len as usize);
+            self.handle_frame(&header, &frame[HEADER_SIZE..], payload, now)?;
+        }
+    }
+
+    fn handle_frame(
+        &mut self,
+        header: &FrameHeader,
+        body: &[u8],
+        payload: Bytes,
+        now: Instant,
+    ) -> Result<(), ConnectionFault> {
+        let outcome = match header.kind {
+            FrameKind::SessionOpened => {
+                self.session_opened(header.request_id, &header.decode(body)?, now);
+                return Ok(());
+            }
+            FrameKind::Refusal => {
+                let refusal: Refusal = header.decode(body)?;
+                if let Some(volume) = self.opening_of(header.request_id) {
+                    self.opening_refused(volume, refusal, now);
+                    return Ok(());
+                }
+                Err(AttemptError::Refused(refusal))
+            }
+            FrameKind::ReadReply => {
+                let ReadReply { hole, checksums } = header.decode(body)?;
+                Ok(DeviceReply::Read((!hole).then_some((checksums, payload))))
+            }
+            FrameKind::AllocationReply => Ok(DeviceReply::Allocation(header.decode::<AllocationReply>(body)?)),
+            FrameKind::ZerosReply => Ok(DeviceReply::Zeros(header.decode::<ZerosReply>(body)?)),
+            FrameKind::WriteReply => Ok(DeviceReply::Written(header.decode::<WriteReply>(body)?.volatility)),
+            FrameKind::FlushReply => Ok(DeviceReply::Flushed(header.decode::<FlushReply>(body)?.volatility)),
+            FrameKind::Hello
+            | FrameKind::HelloReply
+            | FrameKind::OpenSession
+            | FrameKind::Read
+            | FrameKind::Write
+            | FrameKind::Flush
+            | FrameKind::Allocation
+            | FrameKind::ReadWithToken
+            | FrameKind::WriteWithToken
+            | FrameKind::AllocationWithToken
+            | FrameKind::Zeros
+            | FrameKind::Changes
+            | FrameKind::ChangesWithToken
+            | FrameKind::Copy
+            | FrameKind::Replication
+            | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
+        };
+        // A late reply to a retired request matches no entry and is ignored: the retry gets its own reply.
+        if let Some(SentRequest { submission, session, .. }) = self.sent.remove(&header.request_id) {
+            if let Err(AttemptError::Refused(refusal)) = &outcome {
+                self.after_refusal(submission.request.auth.volume(), session, refusal.code);
+            }
+            let fits = match (&submission.request.operation, &outcome) {
+                (_, Err(_))
+                | (Operation::Read, Ok(DeviceReply::Read(_)))
+                | (Operation::Allocation | Operation::Changes(_), Ok(DeviceReply::Allocation(_)))
+                | (Operation::Zeros(_), Ok(DeviceReply::Zeros(_)))
+                | (Operation::Write(_), Ok(DeviceReply::Written(_)))
+                | (Operation::Flush(_), Ok(DeviceReply::Flushed(_))) => true,
+                (_, Ok(_)) => false,
+            };
+            submission.complete(if fits { outcome } else { Err(AttemptError::BadReply("wrong message type")) });
+        }
+        Ok(())
+    }
+
+    /// Marks the session as closed if the refusal invalidates it, unless it was already replaced. The next request
+    /// opens a new one.
+    fn after_refusal(&mut self, volume: VolumeId, refused: SessionId, code: RefusalCode) {
+        let spoiled = matches!(
+            code,
+            RefusalCode::NoSession
+                | RefusalCode::NotAuthentic
+                | RefusalCode::TokenExpired
+                | RefusalCode::StaleGeneration
+        );
+        if spoiled
+            && let Some(session) = self.sessions.get_mut(&volume)
+            && session.opened.as_ref().is_some_and(|opened| opened.id == refused)
+        {
+            session.opened = None;
+        }
+    }
+
+    fn opening_of(&self, request_id: u64) -> Option<VolumeId> {
+        let is_opening =
+            |session: &Session| session.opening.as_ref().is_some_and(|opening| opening.request_id == request_id);
+        self.sessions.iter().find(|(_, session)| is_opening(session)).map(|(volume, _)| *volume)
+    }
+
+    fn session_opened(&mut self, request_id: u64, message: &SessionOpened, now: Instant) {
+        // An abandoned `OpenSession` is not in the table; the session that it opened stays unused.
+        let Some(volume) = self.opening_of(request_id) else { return };
+        let session = self.sessions.get_mut(&volume).expect("just found");
+        let opening = session.opening.take().expect("just found");
+        let sequence =
+            session.opened.as_ref().filter(|opened| opened.id == message.session).map_or(0, |opened| opened.sequence);
+        session.opened = Some(ActiveSession {
+            id: message.session,
+            generation: opening.generation,
+            key: opening.key.session_key(&message.nonce, &opening.generation, self.device),
+            sequence,
+            token_version: opening.token_version,
+        });
+        session.renew_after = None;
+        let waiting = std::mem::take(&mut session.waiting);
+        if !opening.renews {
+            // The device has ordered or discarded every earlier request, and may never answer the discarded ones.
+            self.retire(volume);
+        }
+        for submission in waiting {
+            self.send(submission, now);
+        }
+    }
+
+    /// Fails all of a volume's sent requests with an unknown outcome. Callers retry them with the same operation id.
+    fn retire(&mut self, volume: VolumeId) {
+        let retired = self.sent.extract_if(|_, sent| sent.submission.request.auth.volume() == volume);
+        for (_, SentRequest { submission, .. }) in retired {
+            submission.complete(Err(AttemptError::Retired));
+        }
+    }
+
+    /// Returns the device at the other end of the connection.
+    pub(super) const fn device(&self) -> DeviceId {
+        self.device
+    }
+
+    /// Returns the send time of the oldest overdue request and the volumes with overdue requests, or `None` if there
+    /// are none.
+    pub(super) fn overdue(&self, now: Instant) -> Option<(Instant, Vec<VolumeId>)> {
+        let sent = self.sent.values().map(|sent| (sent.at, sent.submission.request.auth.volume()));
+        let opening =
+            self.sessions.iter().filter_map(|(volume, session)| Some((session.opening.as_ref()?.at, *volume)));
+        let (times, mut volumes): (Vec<_>, Vec<_>) =
+            sent.chain(opening).filter(|(at, _)| now.duration_since(*at) >= OVERDUE_AFTER).unzip();
+        volumes.sort_unstable();
+        volumes.dedup();
+        Some((times.into_iter().min()?, volumes))
+    }
+
+    /// Handles request timeouts: retires all sent requests of an affected volume and forces a new session (S9).
+    ///
+    /// # Errors
+    /// If opening a session has timed out, which means that the device is hung.
+    pub(super) fn tick(&mut self, now: Instant) -> Result<(), ConnectionFault> {
+        let late = |at: Instant| now.duration_since(at) >= self.request_timeout;
+        if self.sessions.values().filter_map(|session| session.opening.as_ref()).any(|opening| late(opening.at)) {
+            return Err(ConnectionFault::OpenTimeout);
+        }
+        let mut volumes: Vec<_> =
+            self.sent.values().filter(|sent| late(sent.at)).map(|sent| sent.submission.request.auth.volume()).collect();
+        volumes.sort_unstable();
+        volumes.dedup();
+        for volume in volumes {
+            self.retire(volume);
+            // Makes the next request open a new session, which fences the old requests before any is resent.
+            if let Some(session) = self.sessions.get_mut(&volume) {
+                session.opened = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails all sent and queued requests for PGs whose primary has moved to another device.
+    pub(super) fn routes_changed(&mut self, routes: &Routes) {
+        let moved = |submission: &Submission| has_moved(submission, self.device, routes);
+        let gone: Vec<_> =
+            self.sent.extract_if(|_, sent| moved(&sent.submission)).map(|(_, sent)| sent.submission).collect();
+        let waiting = self.sessions.values_mut().flat_map(|session| session.waiting.extract_if(.., |one| moved(one)));
+        let gone: Vec<_> = waiting.chain(gone).collect();
+        gone.into_iter().for_each(|submission| submission.complete(Err(AttemptError::PrimaryMoved)));
+    }
+
+    /// Fails all requests of a closed connection: sent ones as `ConnectionLost`, queued ones as `Unreachable`.
+    pub(super) fn fail_all(self, why: &str) {
+        for sent in self.sent.into_values() {
+            sent.submission.complete(Err(AttemptError::ConnectionLost));
+        }
+        for session in self.sessions.into_values() {
+            let unsent = AttemptError::Unreachable(why.to_owned());
+            session.waiting.into_iter().for_each(|submission| submission.complete(Err(unsent.clone())));
+        }
+    }
+}
+
+/// Appends a request's frame with its MAC. Uses the frame kind `with_token` if there is a per-io token.
+fn encode_with_mac(
+    out: &mut Vec<u8>,
+    (bare, with_token): (FrameKind, FrameKind),
+    (request_id, trace): (u64, Option<TraceBytes>),
+    payload_len: u32,
+    key: &SessionKey,
+    request: impl Wire,
+    operation_token: &Option<Vec<u8>>,
+) {
+    match operation_token {
+        None => {
+            let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &request, out);
+            encode_traced_frame(bare, request_id, trace, payload_len, out, seal);
+        }
+        Some(token) => {
+            let message = WithToken { token: token.clone(), request };
+            let seal = |header: &_, out: &mut Vec<u8>| key.append_with_mac(header, &message, out);
+            encode_traced_frame(with_token, request_id, trace, payload_len, out, seal);
+        }
+    }
+}
+
+/// Whether the request's PG is gone from the map or has a primary other than `device`.
+///
+/// Only a route with a newer epoch counts: the request may carry an epoch learned from this very device. A PG without a
+/// primary has not moved, because the device may return as its primary.
+pub(super) fn has_moved(submission: &Submission, device: DeviceId, routes: &Routes) -> bool {
+    let route = routes.route(submission.request.part.pg);
+    route.is_none_or(|route| {
+        route.epoch > submission.request.epoch && route.primary.is_some_and(|primary| primary != device)
+    })
+}

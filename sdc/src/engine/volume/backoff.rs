@@ -1,0 +1,217 @@
+//! Retry backoff and deadline of one IO.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use pflex_common::display::format_duration;
+use pflex_proto::ids::{DeviceId, Epoch, PgId};
+use rand::RngExt;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::{
+    block::IoError,
+    engine::routes::{Route, Routes},
+};
+
+/// Initial backoff.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
+/// Maximum backoff: short compared with a failover, but long enough not to burden a recovering SDS.
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+/// Retry interval while the pool is full: each attempt may carry 1 MiB, and space is not freed within milliseconds.
+const FULL_POOL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum retries without backoff. Any more suggest that client and server disagree persistently.
+const MAX_IMMEDIATE_RETRIES: u32 = 3;
+
+/// The backoff and deadline state of one IO.
+#[derive(Debug)]
+pub(super) struct Backoff {
+    allowed: Duration,
+    /// The time of the first failure. Set lazily, so that an IO that succeeds at once never reads the clock.
+    started: Option<Instant>,
+    /// The time and token version of the first refusal that may stem from a stale map (`RetryDecision::Grace`).
+    grace_start: Option<(Instant, u64)>,
+    /// The time of the first refusal for lack of space.
+    full_since: Option<Instant>,
+    immediate_retries: u32,
+    pause: Duration,
+}
+
+impl Backoff {
+    pub(super) const fn new(allowed: Duration) -> Self {
+        Self {
+            allowed,
+            started: None,
+            grace_start: None,
+            full_since: None,
+            immediate_retries: 0,
+            pause: INITIAL_BACKOFF,
+        }
+    }
+
+    /// Whether an attempt has failed.
+    pub(super) const fn is_retrying(&self) -> bool {
+        self.started.is_some()
+    }
+
+    /// Time since the first failure.
+    pub(super) fn stalled(&self) -> Option<Duration> {
+        self.started.map(|started| started.elapsed())
+    }
+
+    /// Returns whether a `RetryDecision::Grace` refusal is final. The first call starts the grace period of `period`.
+    ///
+    /// Time spent on earlier failures, such as a failover, does not count, because the new primary may be the server
+    /// with the stale map. The refusal must also be for a newer `token` than the first one: the old token may be the
+    /// cause, and a new one reflects the current permissions.
+    pub(super) fn is_grace_over(&mut self, period: Duration, token: u64) -> bool {
+        let (since, first) = *self.grace_start.get_or_insert_with(|| (Instant::now(), token));
+        since.elapsed() >= period && token > first
+    }
+
+    /// Returns the time left until the deadline.
+    pub(super) fn time_left(&self) -> Duration {
+        self.allowed.saturating_sub(self.stalled().unwrap_or_default())
+    }
+
+    /// Deducts time spent before the first attempt. A no-op after a failure, when the deadline clock is already
+    /// running.
+    pub(super) fn deduct(&mut self, waited: Duration) {
+        if self.started.is_none() {
+            self.allowed = self.allowed.saturating_sub(waited);
+        }
+    }
+
+    /// Starts the deadline clock at `at`, unless it is already running.
+    pub(super) fn start_clock(&mut self, at: Instant) {
+        self.started.get_or_insert(at);
+    }
+
+    /// Returns immediately for the first `MAX_IMMEDIATE_RETRIES` calls, and backs off after that. Fails past the deadline.
+    pub(super) async fn retry_now(&mut self, why: &impl Display) -> Result<(), IoError> {
+        self.immediate_retries += 1;
+        let pause = if self.immediate_retries > MAX_IMMEDIATE_RETRIES { self.next_pause() } else { Duration::ZERO };
+        self.sleep(pause, why, std::future::pending()).await
+    }
+
+    /// Backs off, but wakes early when `changes` fires. Fails past the deadline.
+    pub(super) async fn wait(&mut self, changes: &mut watch::Receiver<u64>, why: impl Display) -> Result<(), IoError> {
+        let pause = self.next_pause();
+        let changed = async {
+            // A closed channel reports no more changes, so wait for the timer alone.
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        };
+        self.sleep(pause, &why, changed).await
+    }
+
+    /// Backs off, but wakes early when the route of `pg` differs from `epoch` and `device`. Fails past the deadline.
+    pub(super) async fn wait_for_new_route(
+        &mut self,
+        changes: &mut watch::Receiver<u64>,
+        epoch: Epoch,
+        device: DeviceId,
+        pg: PgId,
+        routes: &Routes,
+        why: &impl Display,
+    ) -> Result<(), IoError> {
+        let pause = self.next_pause();
+        let tried = Some((epoch, Some(device)));
+        let present = |route: Route| (route.epoch, route.primary);
+        let changed = async {
+            while routes.route(pg).map(present) == tried {
+                if changes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        self.sleep(pause, why, changed).await
+    }
+
+    /// Sleeps before the next attempt to write to a full pool.
+    ///
+    /// # Errors
+    /// `NoSpace` once the pool has been full for `period`, or if the IO deadline is near.
+    pub(super) async fn wait_for_space(&mut self, period: Duration) -> Result<(), IoError> {
+        self.started.get_or_insert_with(Instant::now);
+        let left = period.saturating_sub(self.full_since.get_or_insert_with(Instant::now).elapsed());
+        if left.is_zero() || self.time_left() <= FULL_POOL_RETRY_DELAY {
+            return Err(IoError::NoSpace);
+        }
+        // Jitter, so that waiting writes do not all retry at once.
+        let pause = rand::rng().random_range(FULL_POOL_RETRY_DELAY / 2..=FULL_POOL_RETRY_DELAY);
+        tokio::time::sleep(left.min(pause)).await;
+        Ok(())
+    }
+
+    fn next_pause(&mut self) -> Duration {
+        let pause = self.pause;
+        self.pause = (pause * 2).min(MAX_BACKOFF);
+        // Jitter, so that requests that failed together do not retry together.
+        pause / 2 + rand::rng().random_range(Duration::ZERO..=pause / 2)
+    }
+
+    async fn sleep(
+        &mut self,
+        pause: Duration,
+        why: &impl Display,
+        change: impl Future<Output = ()>,
+    ) -> Result<(), IoError> {
+        let started = *self.started.get_or_insert_with(Instant::now);
+        if started.elapsed() >= self.allowed {
+            return Err(IoError::Failed(format!("IO timed out after {}: {why}", format_duration(self.allowed))));
+        }
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = change => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_grace_period_starts_at_the_first_refusal() {
+        let second = Duration::from_secs(1);
+        let mut backoff = Backoff::new(10 * second);
+        backoff.retry_now(&"no server answers").await.unwrap();
+        tokio::time::advance(4 * second).await;
+        assert!(!backoff.is_grace_over(3 * second, 1), "the first server that answers may not have heard yet");
+        tokio::time::advance(2 * second).await;
+        assert!(!backoff.is_grace_over(3 * second, 2));
+        tokio::time::advance(second).await;
+        assert!(!backoff.is_grace_over(3 * second, 1), "no leader has said yet what is allowed now");
+        assert!(backoff.is_grace_over(3 * second, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_pool_is_waited_for_and_then_fails_with_no_space() {
+        for (allowed, period, waits) in [(120, 60, 59..=60), (30, 60, 28..=30), (120, 0, 0..=0)] {
+            let [allowed, period] = [allowed, period].map(Duration::from_secs);
+            let (mut backoff, began) = (Backoff::new(allowed), Instant::now());
+            let error = loop {
+                if let Err(error) = backoff.wait_for_space(period).await {
+                    break error;
+                }
+            };
+            assert!(matches!(error, IoError::NoSpace), "{error}");
+            assert!(waits.contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_spent_waiting_for_a_token_counts_once() {
+        let second = Duration::from_secs(1);
+        let mut backoff = Backoff::new(10 * second);
+        backoff.deduct(2 * second);
+        assert_eq!(backoff.time_left(), 8 * second);
+        backoff.retry_now(&"the first attempt fails").await.unwrap();
+        tokio::time::advance(3 * second).await;
+        backoff.deduct(3 * second);
+        assert_eq!(backoff.time_left(), 5 * second, "the clock has run since the failure");
+    }
+}

@@ -1,0 +1,60 @@
+//! Changed-block tracking: asks the primaries which blocks differ between a volume and a snapshot. No data is read.
+//!
+//! A block differs if the two read it from different layers, so a block rewritten with the same bytes also counts as
+//! changed.
+
+use futures::{StreamExt, TryStreamExt, pin_mut, stream};
+use pflex_proto::data::AllocationReply;
+use pflex_proto::ids::VolumeId;
+
+use super::{
+    Attempts, Target, Volume,
+    block_status::{MAX_CHUNKS, MAX_CONCURRENT_QUERIES, append_extents},
+};
+use crate::{
+    block::{ByteRange, Extent, Extents, IoError},
+    engine::{
+        chunk_layout::Part,
+        link::{DeviceReply, Operation},
+    },
+};
+
+impl Volume {
+    /// Returns up to `max` extents from the start of `range`; they may not cover all of it. `Data` extents differ from
+    /// the read-only snapshot `since`, and `Hole` extents are unchanged.
+    ///
+    /// # Errors
+    /// If `since` is not a snapshot in the same tree, or a primary does not answer in time.
+    pub async fn changes(&self, since: VolumeId, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        let parts = self.spec().layout.parts(range).take(MAX_CHUNKS);
+        let answers = stream::iter(parts.map(|part| self.changes_of(since, part))).buffered(MAX_CONCURRENT_QUERIES);
+        pin_mut!(answers);
+        let mut extents = Extents::new(max);
+        while !extents.is_full()
+            && let Some((part, reply)) = answers.try_next().await?
+        {
+            append_extents(&mut extents, part, Some(&reply));
+        }
+        Ok(extents.into_list())
+    }
+
+    async fn changes_of(&self, since: VolumeId, part: Part) -> Result<(Part, AllocationReply), IoError> {
+        match self.attempt(part, self.engine.timeouts.io_deadline, &mut ChangesAttempts(since)).await? {
+            DeviceReply::Allocation(reply) => Ok((part, reply)),
+            DeviceReply::Read(_)
+            | DeviceReply::Zeros(_)
+            | DeviceReply::Done
+            | DeviceReply::Written(_)
+            | DeviceReply::Flushed(_) => Err(IoError::Failed("unexpected reply to a changed-block query".to_owned())),
+        }
+    }
+}
+
+/// The attempts of a changed-block query against this snapshot. The query is idempotent.
+struct ChangesAttempts(VolumeId);
+
+impl Attempts for ChangesAttempts {
+    fn next(&mut self, _target: Target) -> Operation {
+        Operation::Changes(self.0)
+    }
+}

@@ -1,0 +1,323 @@
+//! One client connection to a fake SDS: asserts that each request is valid, and injects the configured faults.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use pflex_common::frame_io::{Frame, FrameQueue, FrameReader};
+use pflex_proto::auth::io_token::{self, SessionKey};
+use pflex_proto::data::{
+    AllocationReply, Checksums, FlushReply, FlushRequest, Hello, HelloReply, IoHeader, OpenSession, ReadReply,
+    ReadRequest, Refusal, RefusalCode, SessionOpened, WriteKind, WriteRequest, ZerosReply, ZerosRequest,
+};
+use pflex_proto::frame::FrameKind;
+use pflex_proto::geometry::pg_of;
+use pflex_proto::ids::{
+    ChunkId, ChunkIndex, DeviceId, Generation, Incarnation, LogTime, PgId, SessionId, TokenId, VolumeId,
+};
+use rand::RngExt;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+
+use super::{POOL, Shared, refusal};
+
+/// A reply frame.
+struct Answer {
+    kind: FrameKind,
+    request_id: u64,
+    body: Vec<u8>,
+    payload: Bytes,
+}
+
+impl Answer {
+    fn new(kind: FrameKind, request_id: u64, message: &impl pflex_proto::codec::Wire, payload: Bytes) -> Self {
+        Self { kind, request_id, body: message.to_bytes(), payload }
+    }
+}
+
+/// The server-side state of a session.
+struct Session {
+    volume: VolumeId,
+    token: TokenId,
+    generation: Generation,
+    key: SessionKey,
+    sequence: u64,
+}
+
+/// Serves a connection until the client closes it or an injected fault breaks it.
+pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex<Shared>>) {
+    // Disable Nagle's algorithm, as a real SDS does: small replies would otherwise wait 40 ms each.
+    stream.set_nodelay(true).unwrap();
+    let (from, mut to) = stream.into_split();
+    let (answers, mut outgoing) = mpsc::unbounded_channel::<Answer>();
+    let sending = async move {
+        while let Some(answer) = outgoing.recv().await {
+            let mut queue = FrameQueue::default();
+            queue.push_with(answer.payload, |length, out| {
+                pflex_proto::frame::encode_frame_with(answer.kind, answer.request_id, length, out, |_, body| {
+                    body.extend_from_slice(&answer.body);
+                });
+            });
+            if queue.send_all(&mut to).await.is_err() {
+                return;
+            }
+        }
+    };
+    let receiving = async {
+        let mut reader = FrameReader::new(from);
+        let mut sessions = HashMap::new();
+        while let Ok(Some(frame)) = reader.next().await {
+            if !request(&frame, device, &shared, &mut sessions, &answers) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = sending => {}
+        () = receiving => {}
+    }
+}
+
+/// Handles one frame. Returns whether the connection stays open.
+fn request(
+    frame: &Frame,
+    device: DeviceId,
+    shared: &Arc<Mutex<Shared>>,
+    sessions: &mut HashMap<SessionId, Session>,
+    answers: &mpsc::UnboundedSender<Answer>,
+) -> bool {
+    let id = frame.header.request_id;
+    match frame.header.kind {
+        FrameKind::Hello => {
+            let hello: Hello = frame.message().unwrap();
+            assert_eq!(hello.device, device);
+            let version = shared.lock().unwrap().protocol_version;
+            let reply = HelloReply { version, incarnation: Incarnation(1) };
+            let _ = answers.send(Answer::new(FrameKind::HelloReply, id, &reply, Bytes::new()));
+            true
+        }
+        FrameKind::OpenSession => {
+            let answer = match open(&frame.message().unwrap(), device, &mut shared.lock().unwrap(), sessions) {
+                Ok(opened) => Answer::new(FrameKind::SessionOpened, id, &opened, Bytes::new()),
+                Err(refusal) => Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new()),
+            };
+            let _ = answers.send(answer);
+            true
+        }
+        FrameKind::Read | FrameKind::Write | FrameKind::Flush | FrameKind::Allocation => {
+            io(frame, device, shared, sessions, answers)
+        }
+        FrameKind::Zeros => {
+            let _ = answers.send(zeros(frame, device, &mut shared.lock().unwrap(), sessions));
+            true
+        }
+        other => panic!("a client sent {other:?}"),
+    }
+}
+
+fn open(
+    message: &OpenSession,
+    device: DeviceId,
+    shared: &mut Shared,
+    sessions: &mut HashMap<SessionId, Session>,
+) -> Result<SessionOpened, Refusal> {
+    let (token, key) =
+        io_token::verify(&message.token, std::slice::from_ref(&shared.secret)).expect("the client has a signed token");
+    if token.id < shared.oldest_token {
+        return Err(refusal(RefusalCode::TokenExpired, None));
+    }
+    assert_eq!((token.volume, token.process), (message.volume, message.generation.process));
+    if message.renews.is_some() && shared.faults.refuse_renewals {
+        shared.renewals_refused += 1;
+        return Err(refusal(RefusalCode::NotReady, None));
+    }
+    let known = shared.generations.get(&(device, message.volume)).copied();
+    if let Some(renewed) = message.renews {
+        assert_eq!(sessions[&renewed].generation, message.generation, "a renewal keeps its generation");
+        if known != Some(message.generation) {
+            return Err(refusal(RefusalCode::StaleGeneration, None));
+        }
+    } else if known.is_some_and(|known| known.order() >= message.generation.order()) {
+        return Err(refusal(RefusalCode::StaleGeneration, None));
+    }
+    shared.sessions += 1;
+    shared.generations.insert((device, message.volume), message.generation);
+    let nonce: [u8; 16] = shared.random.random();
+    let session = message.renews.unwrap_or(SessionId(shared.sessions as u32));
+    let sequence = sessions.get(&session).map_or(0, |session| session.sequence);
+    let key = key.session_key(&nonce, &message.generation, device);
+    let (volume, generation) = (message.volume, message.generation);
+    sessions.insert(session, Session { volume, token: token.id, generation, key, sequence });
+    Ok(SessionOpened { session, nonce, log_time: LogTime(0) })
+}
+
+fn io(
+    frame: &Frame,
+    device: DeviceId,
+    shared: &Arc<Mutex<Shared>>,
+    sessions: &mut HashMap<SessionId, Session>,
+    answers: &mpsc::UnboundedSender<Answer>,
+) -> bool {
+    let id = frame.header.request_id;
+    if frame.header.kind == FrameKind::Flush {
+        let answer = flush(frame, device, &mut shared.lock().unwrap(), sessions);
+        let _ = answers.send(answer);
+        return true;
+    }
+    let write = (frame.header.kind == FrameKind::Write)
+        .then(|| io_token::decode_unverified::<WriteRequest>(&frame.body).unwrap());
+    let io = write
+        .as_ref()
+        .map_or_else(|| io_token::decode_unverified::<ReadRequest>(&frame.body).unwrap().io, |write| write.io);
+    let session = sessions.get_mut(&io.session).expect("a session of this connection");
+    assert!(frame.has_valid_mac(&session.key), "the MAC is the session's");
+    assert!(io.session_sequence > session.sequence, "sequences rise");
+    assert!(io.volume == session.volume && io.range_is_valid());
+    session.sequence = io.session_sequence;
+    let (generation, token) = (session.generation, session.token);
+    // An allocation request has the same body as a read.
+    let asks = frame.header.kind == FrameKind::Allocation;
+    if let Some(write) = &write {
+        let expected = if write.kind == WriteKind::Data { io.length as usize } else { 0 };
+        assert_eq!(frame.payload.len(), expected);
+        assert!(expected == 0 || write.checksums.verify(io.offset, &frame.payload));
+    }
+
+    let mut locked = shared.lock().unwrap();
+    locked.requests += 1;
+    if write.is_some() && token < locked.writes_since {
+        let refusal = refusal(RefusalCode::NotAllowed, None);
+        let _ = answers.send(Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new()));
+        return true;
+    }
+    let faults = locked.faults;
+    if locked.chance(faults.break_before) {
+        return false;
+    }
+    if locked.chance(faults.refuse) {
+        let code = [RefusalCode::NotReady, RefusalCode::Busy, RefusalCode::NoSession][locked.random.random_range(0..3)];
+        let _ = answers.send(Answer::new(FrameKind::Refusal, id, &refusal(code, None), Bytes::new()));
+        return true;
+    }
+    if write.as_ref().is_some_and(|write| locked.is_full_for(write)) {
+        let _ = answers.send(Answer::new(FrameKind::Refusal, id, &refusal(RefusalCode::NoSpace, None), Bytes::new()));
+        return true;
+    }
+    let (held, mute) = (locked.chance(faults.hold), locked.chance(faults.mute));
+    if held || mute {
+        let pause = Duration::from_millis(locked.random.random_range(0..40));
+        drop(locked);
+        let (shared, answers, payload) = (Arc::clone(shared), answers.clone(), frame.payload.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(pause).await;
+            let mut locked = shared.lock().unwrap();
+            let answer = execute(&mut locked, device, (id, asks), &io, write.as_ref(), &payload, &generation);
+            if !mute {
+                let _ = answers.send(answer);
+            }
+        });
+        return true;
+    }
+    if locked.chance(faults.unknown) {
+        if locked.random.random() {
+            execute(&mut locked, device, (id, asks), &io, write.as_ref(), &frame.payload, &generation);
+        }
+        let _ = answers.send(Answer::new(
+            FrameKind::Refusal,
+            id,
+            &refusal(RefusalCode::OutcomeUnknown, None),
+            Bytes::new(),
+        ));
+        return true;
+    }
+    let answer = execute(&mut locked, device, (id, asks), &io, write.as_ref(), &frame.payload, &generation);
+    if locked.chance(faults.break_after) {
+        return false;
+    }
+    let _ = answers.send(answer);
+    true
+}
+
+fn flush(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut HashMap<SessionId, Session>) -> Answer {
+    let id = frame.header.request_id;
+    let FlushRequest { io, volatility } = io_token::decode_unverified(&frame.body).unwrap();
+    assert_eq!((io.offset, io.length), (0, 0), "a flush has no range");
+    if let Err(refusal) = shared.may_order(device, &io, &check_session(frame, &io, sessions)) {
+        return Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new());
+    }
+    if shared.configs[&io.pg].volatility != volatility {
+        return Answer::new(FrameKind::Refusal, id, &refusal(RefusalCode::LostMemory, None), Bytes::new());
+    }
+    shared.flushes.push((io.pg, volatility));
+    Answer::new(FrameKind::FlushReply, id, &FlushReply { volatility }, Bytes::new())
+}
+
+/// Asserts that a request belongs to a session of this connection and has a higher sequence number than all earlier
+/// ones.
+fn check_session(frame: &Frame, io: &IoHeader, sessions: &mut HashMap<SessionId, Session>) -> Generation {
+    let session = sessions.get_mut(&io.session).expect("a session of this connection");
+    assert!(frame.has_valid_mac(&session.key), "the MAC is the session's");
+    assert!(io.session_sequence > session.sequence, "sequences rise");
+    session.sequence = io.session_sequence;
+    session.generation
+}
+
+fn zeros(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut HashMap<SessionId, Session>) -> Answer {
+    let id = frame.header.request_id;
+    let ZerosRequest { io, chunks } = io_token::decode_unverified(&frame.body).unwrap();
+    assert!(io.range_is_valid());
+    if let Err(refusal) = shared.may_order(device, &io, &check_session(frame, &io, sessions)) {
+        return Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new());
+    }
+    shared.zeros_queries += 1;
+    let mut reply = ZerosReply::default();
+    for nth in 0..chunks {
+        let chunk = ChunkId { index: ChunkIndex(io.chunk.index.0 + u64::from(nth)), ..io.chunk };
+        let pg = PgId { pool: POOL, index: pg_of(chunk.vtree, chunk.index, shared.pg_count) };
+        let is_zeros = shared.chunks.get(&chunk).is_none_or(|data| data.iter().all(|byte| *byte == 0));
+        if shared.configs[&pg].primary == Some(device) && is_zeros {
+            reply.insert(nth);
+        }
+    }
+    Answer::new(FrameKind::ZerosReply, id, &reply, Bytes::new())
+}
+
+fn execute(
+    shared: &mut Shared,
+    device: DeviceId,
+    (id, asks): (u64, bool),
+    io: &IoHeader,
+    write: Option<&WriteRequest>,
+    payload: &[u8],
+    generation: &Generation,
+) -> Answer {
+    if let Err(refusal) = shared.may_order(device, io, generation)
+        && !shared.faults.ignore_fencing
+    {
+        return Answer::new(FrameKind::Refusal, id, &refusal, Bytes::new());
+    }
+    if let Some(write) = write {
+        return Answer::new(FrameKind::WriteReply, id, &shared.write(write, payload), Bytes::new());
+    }
+    if asks {
+        let mut reply = AllocationReply { written: [0; 4] };
+        let chunk = shared.chunks.get(&io.chunk).map_or(&[][..], |chunk| chunk);
+        for (block, data) in chunk.chunks(4096).enumerate() {
+            reply.written[block / 64] |= u64::from(data.iter().any(|byte| *byte != 0)) << (block % 64);
+        }
+        return Answer::new(FrameKind::AllocationReply, id, &reply, Bytes::new());
+    }
+    let range = io.offset as usize..(io.offset + io.length) as usize;
+    let Some(chunk) = shared.chunks.get(&io.chunk) else {
+        let hole = ReadReply { hole: true, checksums: Checksums::Bytes(0) };
+        return Answer::new(FrameKind::ReadReply, id, &hole, Bytes::new());
+    };
+    let mut data = chunk[range].to_vec();
+    let reply = ReadReply { hole: false, checksums: Checksums::compute(io.offset, &data) };
+    if shared.chance(shared.faults.damage) {
+        let at = shared.random.random_range(0..data.len());
+        data[at] ^= 0x10;
+    }
+    Answer::new(FrameKind::ReadReply, id, &reply, data.into())
+}

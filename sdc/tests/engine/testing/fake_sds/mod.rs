@@ -1,0 +1,318 @@
+//! A small cluster of fake SDSs on real sockets, with one shared store, one configuration, and fault injection.
+//!
+//! The store stands for replicas that are always in sync. Everything that a client can observe is modelled faithfully:
+//! handshakes, sessions with generations, tokens, MACs, sequence numbers, epochs, operation ids, and delayed requests
+//! that execute later unless a newer session or epoch has fenced them (S7, S9).
+//!
+//! This module has the shared state; `connection` reads a client's requests and answers them.
+#![allow(dead_code, reason = "each test binary uses a part of it")]
+
+mod connection;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use pflex_common::net::{Endpoint, TlsContext};
+use pflex_proto::auth::io_token::{Rights, Secret, Token, TokenKey, TokenMode};
+use pflex_proto::data::{IoHeader, Refusal, RefusalCode, WriteKind, WriteReply, WriteRequest};
+use pflex_proto::geometry::{CHUNK_SIZE, pg_of};
+use pflex_proto::ids::{
+    ByteOffset, ChunkId, ClusterId, DeviceId, Epoch, Generation, Incarnation, KeyId, LogTime, Member, OperationId,
+    PgId, PgIndex, PoolId, ProcessId, SdcId, SdsId, TokenId, Version, VolatilityId, VolumeEpoch, VolumeId,
+};
+use pflex_proto::pg::PgConfig;
+use pflex_sdc::engine::Routes;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+/// The initial PG count of the only pool.
+pub(crate) const PG_COUNT: u32 = 4;
+pub(crate) const POOL: PoolId = PoolId(1);
+
+/// The faults to inject. Numbers are probabilities per thousand requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Faults {
+    /// The connection breaks before the request is executed.
+    pub(crate) break_before: u32,
+    /// The connection breaks after the request is executed.
+    pub(crate) break_after: u32,
+    /// The request is delayed by up to 40 ms, then executed unless it was fenced.
+    pub(crate) hold: u32,
+    /// Like `hold`, but the request is never answered.
+    pub(crate) mute: u32,
+    /// The request is refused with a transient error.
+    pub(crate) refuse: u32,
+    /// The write is refused because the pool is full.
+    pub(crate) full: u32,
+    /// The request may or may not be executed, and the reply says that the outcome is unknown.
+    pub(crate) unknown: u32,
+    /// Token renewals of open sessions are refused, as by a device that has not yet heard from the token's issuer.
+    pub(crate) refuse_renewals: bool,
+    /// A read's payload is corrupted in transit.
+    pub(crate) damage: u32,
+    /// PLANTED BUG: delayed requests are executed even if they were fenced.
+    pub(crate) ignore_fencing: bool,
+    /// PLANTED BUG: retried writes are not deduplicated by operation id.
+    pub(crate) ignore_operation_ids: bool,
+}
+
+/// The state that all fake SDSs share.
+pub(crate) struct Shared {
+    pub(crate) chunks: HashMap<ChunkId, Vec<u8>>,
+    pub(crate) configs: HashMap<PgId, PgConfig>,
+    pub(crate) pg_count: u32,
+    /// The result of each write by operation id, for deduplication (S7).
+    done: BTreeMap<OperationId, Version>,
+    /// All executed writes, to detect double execution.
+    executed: HashSet<OperationId>,
+    /// Operations that were executed twice.
+    pub(crate) twice: Vec<OperationId>,
+    /// The highest low-water mark received. No later write may have a lower operation id.
+    pub(crate) highest_low_water: OperationId,
+    pub(crate) below_low_water: Vec<OperationId>,
+    generations: HashMap<(DeviceId, VolumeId), Generation>,
+    pub(crate) secret: Secret,
+    /// Tokens below this id have expired.
+    pub(crate) oldest_token: TokenId,
+    /// Tokens below this id are read-only.
+    pub(crate) writes_since: TokenId,
+    pub(crate) faults: Faults,
+    /// Larger writes are refused because the pool is full.
+    pub(crate) max_write_bytes: u32,
+    pub(crate) requests: u64,
+    /// The newest data protocol version that the devices support.
+    pub(crate) protocol_version: u16,
+    /// The number of zeros queries that were answered.
+    pub(crate) zeros_queries: u64,
+    /// Every executed write: its kind, its length, and whether it was FUA.
+    pub(crate) writes: Vec<(WriteKind, u32, bool)>,
+    pub(crate) sessions: u64,
+    pub(crate) renewals_refused: u64,
+    /// Every completed FLUSH: its PG and volatility id.
+    pub(crate) flushes: Vec<(PgId, VolatilityId)>,
+    sequence: u64,
+    random: ChaCha8Rng,
+}
+
+/// A cluster of fake SDSs.
+pub(crate) struct FakeCluster {
+    pub(crate) shared: Arc<Mutex<Shared>>,
+    pub(crate) routes: Arc<Routes>,
+    devices: BTreeMap<DeviceId, (Endpoint, Vec<JoinHandle<()>>)>,
+}
+
+impl FakeCluster {
+    /// Starts devices 1 to `count`, with device 1 as the primary of all PGs.
+    pub(crate) async fn start(count: u32, seed: u64) -> Self {
+        let config = |index| PgConfig {
+            pg: PgId { pool: POOL, index: PgIndex(index) },
+            epoch: Epoch(1),
+            primary: Some(DeviceId(1)),
+            in_sync: (1..=count)
+                .map(|id| Member { device: DeviceId(id), sds: SdsId(id), incarnation: Incarnation(1) })
+                .collect(),
+            replicas: (1..=count).map(DeviceId).collect(),
+            volatility: VolatilityId(1),
+            forced: false,
+            to_activate: false,
+        };
+        let shared = Shared {
+            chunks: HashMap::new(),
+            configs: (0..PG_COUNT).map(config).map(|config| (config.pg, config)).collect(),
+            pg_count: PG_COUNT,
+            done: BTreeMap::new(),
+            executed: HashSet::new(),
+            twice: Vec::new(),
+            highest_low_water: OperationId(0),
+            below_low_water: Vec::new(),
+            generations: HashMap::new(),
+            secret: Secret::new(KeyId(1), &[7; 32]),
+            oldest_token: TokenId(0),
+            writes_since: TokenId(0),
+            faults: Faults::default(),
+            max_write_bytes: u32::MAX,
+            requests: 0,
+            protocol_version: 1,
+            zeros_queries: 0,
+            writes: Vec::new(),
+            sessions: 0,
+            renewals_refused: 0,
+            flushes: Vec::new(),
+            sequence: 0,
+            random: ChaCha8Rng::seed_from_u64(seed),
+        };
+        let mut cluster = Self {
+            shared: Arc::new(Mutex::new(shared)),
+            routes: Arc::new(Routes::new(&TlsContext::plaintext())),
+            devices: BTreeMap::new(),
+        };
+        for id in 1..=count {
+            cluster.start_device(DeviceId(id)).await;
+        }
+        cluster.publish();
+        cluster
+    }
+
+    pub(crate) fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap()
+    }
+
+    /// Starts a device, on its old port if it had one.
+    pub(crate) async fn start_device(&mut self, device: DeviceId) {
+        let port = self.devices.get(&device).map_or(0, |(endpoint, _)| endpoint.port());
+        let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
+        let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
+        let shared = Arc::clone(&self.shared);
+        let accepting = tokio::spawn(async move {
+            let mut connections = tokio::task::JoinSet::new();
+            while let Ok((stream, _)) = listener.accept().await {
+                connections.spawn(connection::serve(stream, device, Arc::clone(&shared)));
+            }
+        });
+        self.devices.insert(device, (endpoint, vec![accepting]));
+    }
+
+    /// Kills a device, closing its listener and all its connections at once.
+    pub(crate) async fn kill_device(&mut self, device: DeviceId) {
+        let (_, tasks) = self.devices.get_mut(&device).unwrap();
+        for task in tasks.drain(..) {
+            task.abort();
+            let _ = task.await;
+        }
+    }
+
+    /// Simulates a restart of all replicas of all PGs, which loses unflushed writes (S14).
+    pub(crate) fn lose_unflushed_writes(&self) {
+        for config in self.shared().configs.values_mut() {
+            config.epoch = config.epoch.next();
+            config.volatility = config.volatility.next();
+        }
+    }
+
+    /// Sets the primary of all PGs, without notifying the client.
+    pub(crate) fn promote(&self, primary: Option<DeviceId>) {
+        for config in self.shared().configs.values_mut() {
+            config.epoch = config.epoch.next();
+            config.primary = primary;
+        }
+    }
+
+    /// Splits each PG in two (S25), without notifying the client.
+    pub(crate) fn split_pgs(&self) {
+        let mut shared = self.shared();
+        let count = shared.pg_count;
+        for mut half in shared.configs.values().cloned().collect::<Vec<_>>() {
+            half.epoch = half.epoch.next();
+            shared.configs.insert(half.pg, half.clone());
+            half.pg.index.0 += count;
+            shared.configs.insert(half.pg, half);
+        }
+        shared.pg_count = 2 * count;
+    }
+
+    /// Sets the primary of the selected PGs, so that epochs differ between PGs.
+    pub(crate) fn promote_some(&self, primary: DeviceId, which: impl Fn(PgId) -> bool) {
+        for config in self.shared().configs.values_mut().filter(|config| which(config.pg)) {
+            config.epoch = config.epoch.next();
+            config.primary = Some(primary);
+        }
+    }
+
+    /// Returns the devices' addresses.
+    pub(crate) fn endpoints(&self) -> Vec<(DeviceId, (SdsId, Endpoint))> {
+        self.devices.iter().map(|(device, (endpoint, _))| (*device, (SdsId(device.get()), endpoint.clone()))).collect()
+    }
+
+    /// Publishes the current configurations and addresses to the client's routing table.
+    pub(crate) fn publish(&self) {
+        self.routes.replace(self.shared().configs.values(), self.endpoints());
+    }
+}
+
+impl Shared {
+    /// Returns a token that covers the whole volume and never expires, and its key.
+    pub(crate) fn token(
+        &self,
+        (cluster, sdc, process): (ClusterId, SdcId, ProcessId),
+        id: TokenId,
+        volume: VolumeId,
+    ) -> (Vec<u8>, TokenKey) {
+        self.secret.sign(&Token {
+            cluster,
+            key: KeyId(1),
+            id,
+            sdc,
+            process,
+            volume,
+            rights: Rights::ReadWrite,
+            from: ByteOffset(0),
+            to: ByteOffset(u64::MAX),
+            volume_epoch: VolumeEpoch(1),
+            issued: LogTime(0),
+            expires: LogTime(u64::MAX),
+            mode: TokenMode::Lease,
+            plan: None,
+        })
+    }
+
+    fn chance(&mut self, permille: u32) -> bool {
+        permille > 0 && self.random.random_range(0..1000) < permille
+    }
+
+    /// Checks that this device may order the request now; otherwise returns the refusal.
+    fn may_order(&self, device: DeviceId, io: &IoHeader, generation: &Generation) -> Result<(), Refusal> {
+        let is_flush = io.length == 0;
+        if !is_flush && pg_of(io.chunk.vtree, io.chunk.index, self.pg_count) != io.pg.index {
+            return Err(refusal(RefusalCode::WrongEpoch, None));
+        }
+        let Some(config) = self.configs.get(&io.pg) else { return Err(refusal(RefusalCode::WrongEpoch, None)) };
+        if io.epoch != config.epoch {
+            return Err(refusal(RefusalCode::WrongEpoch, Some(config)));
+        }
+        if config.primary != Some(device) {
+            return Err(refusal(RefusalCode::NotPrimary, Some(config)));
+        }
+        if self.generations.get(&(device, io.volume)) != Some(generation) {
+            return Err(refusal(RefusalCode::StaleGeneration, None));
+        }
+        Ok(())
+    }
+
+    /// Whether a write is refused because the pool is full. A retry of an executed write is never refused.
+    fn is_full_for(&mut self, request: &WriteRequest) -> bool {
+        let full = request.io.length > self.max_write_bytes || self.chance(self.faults.full);
+        full && request.kind == WriteKind::Data && !self.done.contains_key(&request.operation)
+    }
+
+    fn write(&mut self, request: &WriteRequest, data: &[u8]) -> WriteReply {
+        if request.operation < self.highest_low_water {
+            self.below_low_water.push(request.operation);
+        }
+        self.highest_low_water = self.highest_low_water.max(request.low_water);
+        if !self.faults.ignore_operation_ids
+            && let Some(version) = self.done.get(&request.operation)
+        {
+            return WriteReply { volatility: self.configs[&request.io.pg].volatility, version: *version };
+        }
+        if !self.executed.insert(request.operation) {
+            self.twice.push(request.operation);
+        }
+        self.writes.push((request.kind, request.io.length, request.fua));
+        let chunk = self.chunks.entry(request.io.chunk).or_insert_with(|| vec![0; CHUNK_SIZE as usize]);
+        let place = &mut chunk[request.io.offset as usize..(request.io.offset + request.io.length) as usize];
+        match request.kind {
+            WriteKind::Data => place.copy_from_slice(data),
+            WriteKind::Zero | WriteKind::ZeroNoHole | WriteKind::Trim => place.fill(0),
+        }
+        self.sequence += 1;
+        let version = Version { epoch: request.io.epoch, sequence: self.sequence.into() };
+        self.done.insert(request.operation, version);
+        WriteReply { volatility: self.configs[&request.io.pg].volatility, version }
+    }
+}
+
+fn refusal(code: RefusalCode, config: Option<&PgConfig>) -> Refusal {
+    Refusal { code, config: config.cloned(), why: format!("{code:?}") }
+}

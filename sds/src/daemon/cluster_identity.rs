@@ -1,0 +1,138 @@
+//! `identity.json`: the cluster that a data directory belongs to, and the newest cluster generation that the server has
+//! followed (S19). The file is replaced when either changes. Version 1: `{"version":1,"cluster":UUID,"generation":N}`.
+
+use std::path::{Path, PathBuf};
+
+use pflex_common::durable_file;
+use pflex_proto::ids::{ClusterGeneration, ClusterId};
+use serde::{Deserialize, Serialize};
+
+use super::SdsError;
+
+const VERSION: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct Persisted {
+    version: u32,
+    cluster: ClusterId,
+    /// 0 if none was recorded, as in older files.
+    #[serde(default)]
+    generation: ClusterGeneration,
+}
+
+/// The cluster id, once known, and the cluster generation of this data directory.
+#[derive(Debug)]
+pub(super) struct Identity {
+    path: PathBuf,
+    /// The data directory is missing or not the real one, so nothing is written to it.
+    read_only: bool,
+    cluster: Option<ClusterId>,
+    generation: ClusterGeneration,
+}
+
+impl Identity {
+    /// Reads the identity file if there is one. Creates the data directory if necessary.
+    pub(super) fn open(dir: &Path) -> Result<Self, SdsError> {
+        durable_file::create_dir(dir)?;
+        let path = dir.join("identity.json");
+        let Some(content) = durable_file::read_if_exists(&path)? else { return Ok(Self::new(path)) };
+        let damaged = |why: String| SdsError::Identity { path: path.clone(), why };
+        let found: Persisted = serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))?;
+        if found.version != VERSION {
+            return Err(damaged(format!("it has version {}, this release supports {VERSION}", found.version)));
+        }
+        Ok(Self { cluster: Some(found.cluster), generation: found.generation, ..Self::new(path) })
+    }
+
+    /// Returns a read-only identity for a missing or unmounted data directory, so that no file gets in the way of the
+    /// real one. `cluster` comes from the devices' superblocks.
+    pub(super) fn without_dir(dir: &Path, cluster: ClusterId) -> Result<Self, SdsError> {
+        let found = if dir.exists() { Self::open(dir)? } else { Self::new(dir.join("identity.json")) };
+        Ok(Self { cluster: found.cluster.or(Some(cluster)), read_only: true, ..found })
+    }
+
+    const fn new(path: PathBuf) -> Self {
+        Self { path, read_only: false, cluster: None, generation: ClusterGeneration(0) }
+    }
+
+    pub(super) const fn cluster(&self) -> Option<ClusterId> {
+        self.cluster
+    }
+
+    /// Returns the newest cluster generation that was followed; 0 if none.
+    pub(super) const fn generation(&self) -> ClusterGeneration {
+        self.generation
+    }
+
+    /// Persists the cluster id.
+    pub(super) fn save_cluster(&mut self, cluster: ClusterId) -> Result<(), SdsError> {
+        self.replace(cluster, self.generation)
+    }
+
+    /// Persists that this generation is followed, so that no older one is ever followed again.
+    pub(super) fn save_generation(
+        &mut self,
+        cluster: ClusterId,
+        generation: ClusterGeneration,
+    ) -> Result<(), SdsError> {
+        self.replace(cluster, generation.max(self.generation))
+    }
+
+    fn replace(&mut self, cluster: ClusterId, generation: ClusterGeneration) -> Result<(), SdsError> {
+        if self.cluster != Some(cluster) || self.generation != generation {
+            let persisted = Persisted { version: VERSION, cluster, generation };
+            let content = serde_json::to_vec(&persisted).expect("plain data serialises");
+            if !self.read_only {
+                durable_file::replace(&self.path, &content)?;
+            }
+            (self.cluster, self.generation) = (Some(cluster), generation);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_written_where_the_right_directory_is_missing() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("data");
+        let (ours, other) = (ClusterId::from_bytes([3; 16]), ClusterId::from_bytes([4; 16]));
+        for exists in [false, true] {
+            let mut identity = Identity::without_dir(&dir, ours).unwrap();
+            assert_eq!(identity.cluster(), Some(ours));
+            identity.save_generation(ours, ClusterGeneration(7)).unwrap();
+            assert_eq!(identity.generation(), ClusterGeneration(7));
+            assert_eq!(dir.exists(), exists);
+            std::fs::create_dir_all(&dir).unwrap();
+            assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
+        }
+        Identity::open(&dir).unwrap().save_cluster(other).unwrap();
+        assert_eq!(Identity::without_dir(&dir, ours).unwrap().cluster(), Some(other), "what is there counts");
+    }
+
+    #[test]
+    fn the_cluster_is_remembered_and_a_damaged_file_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = ClusterId::from_bytes([3; 16]);
+        let mut identity = Identity::open(dir.path()).unwrap();
+        assert_eq!(identity.cluster(), None);
+        identity.save_cluster(cluster).unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap().cluster(), Some(cluster));
+        identity.save_generation(cluster, ClusterGeneration(7)).unwrap();
+        identity.save_generation(cluster, ClusterGeneration(5)).unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap().generation(), ClusterGeneration(7), "never an older one again");
+        std::fs::write(
+            dir.path().join("identity.json"),
+            r#"{"version":1,"cluster":"03030303-0303-0303-0303-030303030303"}"#,
+        )
+        .unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap().generation(), ClusterGeneration(0), "as older files say");
+        for bad in ["{", r#"{"version":2,"cluster":"03030303-0303-0303-0303-030303030303"}"#] {
+            std::fs::write(dir.path().join("identity.json"), bad).unwrap();
+            assert!(matches!(Identity::open(dir.path()), Err(SdsError::Identity { .. })));
+        }
+    }
+}

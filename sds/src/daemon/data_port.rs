@@ -1,0 +1,140 @@
+//! The data port: accepts connections, reads the `Hello`, and hands each connection to the data thread of the device
+//! that it names.
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pflex_common::{
+    certificate::{ProcessIdentity, ProcessRole},
+    frame_io::{FrameQueue, FrameReader},
+    net::{
+        ConnectionSlots,
+        data_connection::{DetachedStream, accept_data, peer_identity},
+    },
+};
+use pflex_proto::{
+    data::{Hello, Peer, Refusal, RefusalCode},
+    frame::FrameKind,
+};
+use tokio::net::{TcpListener, TcpStream};
+use tracing::{debug, warn};
+
+use super::Server;
+use crate::worker::{Accepted, Command};
+
+/// Maximum number of connections that have not sent a `Hello` yet; one more evicts an older one. 2,048 SDCs and 512
+/// SDSs may reconnect at the same moment.
+const MAX_PENDING_HANDSHAKES: usize = 4096;
+/// Timeout for receiving the `Hello`, which is one small frame.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed accept, which usually means a lack of file descriptors or memory.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Accepts connections until the task is aborted.
+pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
+    let slots = ConnectionSlots::new(MAX_PENDING_HANDSHAKES);
+    loop {
+        match listener.accept().await {
+            Ok((stream, peer)) => {
+                let Some(slot) = slots.acquire(peer.ip().to_canonical()) else { continue };
+                let server = Arc::clone(&server);
+                tokio::spawn(async move {
+                    let greeted = tokio::select! {
+                        greeted = handshake(&server, stream) => greeted,
+                        () = slot.ended() => Err(anyhow::anyhow!("evicted: too many pending handshakes")),
+                    };
+                    match greeted {
+                        Ok(()) => {}
+                        // An authentication failure needs an operator; other errors are normal when processes start and
+                        // stop.
+                        Err(error) if is_forbidden(&error) => {
+                            warn!(%peer, error = format!("{error:#}"), "a data-plane connection was refused");
+                        }
+                        Err(error) => debug!(%peer, %error, "a data-plane connection failed during the handshake"),
+                    }
+                });
+            }
+            Err(error) => {
+                warn!(%error, "cannot accept data-plane connections");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Returns whether the error means that the peer failed authentication or authorisation.
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(kind, Some(io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData))
+}
+
+/// Returns whether a certificate's identity matches the one claimed in the `Hello`. A client posing as a replica could
+/// write anything.
+fn identity_matches(member: &ProcessIdentity, greeted: &Peer) -> bool {
+    let (part, id) = match greeted {
+        Peer::Sdc { sdc, .. } => (ProcessRole::Sdc, sdc.get()),
+        Peer::Replication(copy) | Peer::Lease(copy) | Peer::Move(copy) => (ProcessRole::Sds, copy.sds.get()),
+    };
+    (member.role, member.id) == (part, id.into())
+}
+
+async fn handshake(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
+    let greeting = async {
+        let mut reader = FrameReader::new(accept_data(stream, server.client.tls()).await?);
+        let frame = reader.next().await?;
+        anyhow::Ok((reader, frame))
+    };
+    let (reader, frame) = tokio::time::timeout(HANDSHAKE_TIMEOUT, greeting).await??;
+    let frame = frame.ok_or_else(|| anyhow::anyhow!("connection closed before the handshake"))?;
+    anyhow::ensure!(frame.header.kind == FrameKind::Hello, "expected a Hello frame, got {:?}", frame.header.kind);
+    let hello: Hello = frame.message()?;
+    let request_id = frame.header.request_id;
+    let (mut stream, leftover) = reader.into_parts();
+    if let Some(member) = peer_identity(&stream).filter(|member| !identity_matches(member, &hello.peer)) {
+        let why = format!("the peer presented the certificate of {member} but claims to be {:?}", hello.peer);
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why).into());
+    }
+    if !frame.payload.is_empty() {
+        // Echo the padding: the client is probing whether large packets pass in both directions.
+        let mut queue = FrameQueue::default();
+        queue.push(FrameKind::Hello, request_id, &hello, frame.payload);
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, queue.send_all(&mut stream)).await??;
+    }
+    let Some(device) = server.devices().iter().find(|device| device.own.device == hello.device).cloned() else {
+        let why = format!("{} has no device {}", server.name, hello.device);
+        let mut queue = FrameQueue::default();
+        let refusal = Refusal { code: RefusalCode::WrongTarget, config: None, why };
+        queue.push(FrameKind::Refusal, request_id, &refusal, Bytes::new());
+        queue.send_all(&mut stream).await?;
+        return Ok(());
+    };
+    // The socket moves to the data thread's own reactor.
+    let stream = DetachedStream::new(stream)?;
+    let accepted = Command::Accepted(Accepted { stream, hello, request_id, leftover });
+    anyhow::ensure!(device.try_send(accepted), "device {} is too busy to accept connections", device.own.device);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::ids::{self, ClusterId, DeviceId, Incarnation, ProcessId, SdcId, SdsId};
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_matches_only_its_own_identity() {
+        let certified = |role, id| ProcessIdentity { cluster: ClusterId::default(), role, id };
+        let copy = ids::Member { device: DeviceId(7), sds: SdsId(2), incarnation: Incarnation(1) };
+        let client = Peer::Sdc { sdc: SdcId(2), process: ProcessId::default() };
+        for greeted in [Peer::Replication(copy), Peer::Lease(copy), Peer::Move(copy)] {
+            assert!(identity_matches(&certified(ProcessRole::Sds, 2), &greeted));
+            assert!(!identity_matches(&certified(ProcessRole::Sds, 7), &greeted), "another server");
+            assert!(!identity_matches(&certified(ProcessRole::Sdc, 2), &greeted), "a client is no copy");
+        }
+        assert!(identity_matches(&certified(ProcessRole::Sdc, 2), &client));
+        assert!(
+            !identity_matches(&certified(ProcessRole::Sdc, 3), &client)
+                && !identity_matches(&certified(ProcessRole::Sds, 2), &client)
+        );
+    }
+}

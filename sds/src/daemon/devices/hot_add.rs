@@ -1,0 +1,264 @@
+//! Adds devices while the server runs. The configuration is reread, and each entry that is not yet in service is
+//! opened, registered and served, as at startup. A refused device is reported, and the others keep serving.
+//!
+//! Incomplete devices are added the same way once they are complete again or may be reinitialised (`incomplete`). So is
+//! a disk that was missing or busy, once it is available.
+//!
+//! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
+//! alongside it.
+//!
+//! All other configuration changes need a restart. A device whose entry is gone stays in service while the cluster
+//! still has it, until it is drained and removed (`pflex device drain`) or lost.
+
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+
+use pflex_common::{
+    clock::MonotonicTime,
+    map::{self, ClusterMap},
+};
+use pflex_proto::{
+    ids::{DeviceId, DeviceUuid, Revision},
+    pb::RegisteredDevice,
+};
+use tokio::{sync::mpsc, task::JoinSet};
+use tracing::{error, info, warn};
+
+use super::{
+    OpenContext, OpenDevice, RefusedDevice,
+    missing_data::{self, RefusedDeviceWatch},
+    start_data_thread::{DataThreadSettings, feed_maps, track_map_revision},
+};
+use crate::{
+    daemon::{
+        DeviceFile, SdsConfig, SdsError, Server, cluster_identity::Identity, devices, registration::Registration,
+    },
+    store::{MetaStore, OpenError},
+    worker::Report,
+};
+
+/// Timeout for closing a removed device, so that a hung disk cannot block adding the next one.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The trigger for rereading the configuration, and the function that reads it.
+pub struct Reload {
+    requests: mpsc::Receiver<()>,
+    read: Box<dyn Fn() -> Result<SdsConfig, String> + Send + Sync>,
+}
+
+impl fmt::Debug for Reload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reload").finish_non_exhaustive()
+    }
+}
+
+impl Reload {
+    /// Creates a reloader that calls `read` for each message on `requests`.
+    pub fn new(
+        requests: mpsc::Receiver<()>,
+        read: impl Fn() -> Result<SdsConfig, String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { requests, read: Box::new(read) }
+    }
+}
+
+/// The state needed to add devices to a running server.
+pub(crate) struct HotAdd<'a> {
+    pub(crate) server: &'a Arc<Server>,
+    pub(crate) config: &'a SdsConfig,
+    /// The shared metadata store; `None` if no device is open and the store on disk may be the wrong one.
+    pub(crate) meta: Option<Arc<dyn MetaStore>>,
+    pub(crate) registration: Registration<'a>,
+    pub(crate) identity: &'a mut Identity,
+    /// The devices as last registered, and the first map revision that has that registration.
+    pub(crate) rows: Vec<RegisteredDevice>,
+    pub(crate) registered: Revision,
+    pub(crate) reports: mpsc::Sender<Report>,
+    /// Never marked as seen, so each clone starts with the current map.
+    pub(crate) watcher: map::Watcher,
+    /// The device entries in service, kept for when the process reopens its devices.
+    pub(crate) entries: &'a mut Vec<DeviceFile>,
+    /// Devices to reinitialise if they are incomplete, kept for when the process reopens its devices.
+    pub(crate) to_reinitialize: &'a mut BTreeSet<DeviceUuid>,
+}
+
+impl HotAdd<'_> {
+    /// Handles reloads and polls refused devices. Returns, with the reason, only if no device is open and all should be
+    /// reopened.
+    pub(crate) async fn run(mut self, reload: &mut Reload) -> String {
+        let mut feeds = JoinSet::new();
+        feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
+        let mut incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
+        let mut may_be_asked = true;
+        loop {
+            tokio::select! {
+                asked = reload.requests.recv(), if may_be_asked => match asked {
+                    Some(()) => {
+                        self.reload_config(reload, &mut feeds).await;
+                        // The set of refused devices may have changed.
+                        incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
+                    }
+                    None => may_be_asked = false,
+                },
+                () = tokio::time::sleep(missing_data::POLL_INTERVAL) => {
+                    if let Some(why) = self.poll_refused(&mut incomplete, &mut feeds).await {
+                        return why;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Adds the refused devices that have become usable or may be reinitialised. Returns a reason if all devices must
+    /// be reopened instead.
+    async fn poll_refused(&mut self, incomplete: &mut RefusedDeviceWatch, feeds: &mut JoinSet<()>) -> Option<String> {
+        let refused = self.server.refused();
+        let news = incomplete.poll(self.server, self.config, &refused).await;
+        let may_begin =
+            |device: &RefusedDevice| device.incomplete.is_some_and(|uuid| news.to_reinitialize.contains(&uuid));
+        self.to_reinitialize.extend(&news.to_reinitialize);
+        if self.meta.is_none() {
+            if news.changed {
+                return Some("the missing files of the devices may be back".to_owned());
+            }
+            // While any device's data is still needed, wait for the real data directory and create nothing in its
+            // place.
+            let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
+            return (all && !news.to_reinitialize.is_empty())
+                .then(|| "the data on the devices is no longer needed".to_owned());
+        }
+        for device in refused.iter().filter(|device| device.incomplete.is_some()) {
+            if news.changed || may_begin(device) {
+                self.add_device(device.file.clone(), feeds).await;
+            }
+        }
+        let available = move || refused.into_iter().filter(RefusedDevice::has_become_available).collect::<Vec<_>>();
+        for device in tokio::task::spawn_blocking(available).await.expect("probing does not panic") {
+            self.add_device(device.file, feeds).await;
+        }
+        None
+    }
+
+    async fn reload_config(&mut self, reload: &Reload, feeds: &mut JoinSet<()>) {
+        match (reload.read)() {
+            Ok(fresh) => {
+                self.close_removed().await;
+                self.warn_unapplied(&fresh);
+                self.stop_waiting_for_unconfigured(&fresh);
+                let known = |device: &DeviceFile| self.entries.iter().any(|entry| entry.path == device.path);
+                let refused = self.server.refused();
+                let again = |device: &DeviceFile| refused.iter().any(|refused| refused.file.path == device.path);
+                let new: Vec<_> = fresh.devices.into_iter().filter(|device| !known(device) || again(device)).collect();
+                for device in new {
+                    self.add_device(device, feeds).await;
+                }
+            }
+            Err(why) => error!(why, "cannot reload the configuration; keeping the current one"),
+        }
+    }
+
+    async fn close_removed(&mut self) {
+        // A restored cluster may not know a device added after the backup. That device must be reported, not closed
+        // (S19).
+        let is_newer =
+            |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
+        let Some(map) = self.watcher.borrow().clone().filter(is_newer) else { return };
+        let is_removed = |row: &RegisteredDevice| map.devices.get(&DeviceId(row.device_id)).is_none();
+        let removed: Vec<_> = self.rows.extract_if(.., |row| is_removed(row)).collect();
+        for RegisteredDevice { device_id, path, .. } in removed {
+            let device = DeviceId(device_id);
+            let open = self.server.devices().iter().find(|open| open.own.device == device).cloned();
+            self.server.inventory.remove(device);
+            self.entries.retain(|entry| entry.path.display().to_string() != path);
+            if let Some(open) = open {
+                let closing = async {
+                    open.stop().await;
+                    open.join().await;
+                };
+                if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
+                    warn!(%device, "a removed device is hung; its files will be closed when it responds");
+                }
+            }
+            info!(%device, path, "closed a device that was removed from the cluster");
+        }
+    }
+
+    /// Forgets missing or busy disks whose entry was deleted. Otherwise a disk that appears under that path would be
+    /// opened, or formatted.
+    fn stop_waiting_for_unconfigured(&mut self, fresh: &SdsConfig) {
+        for device in self.server.refused().iter().filter(|device| device.missing || device.busy) {
+            let path = &device.file.path;
+            if fresh.devices.iter().all(|entry| entry.path != *path) {
+                self.server.inventory.forget_refused(path);
+                self.entries.retain(|entry| entry.path != *path);
+            }
+        }
+    }
+
+    /// Warns about configuration changes that a reload does not apply.
+    fn warn_unapplied(&self, fresh: &SdsConfig) {
+        let of = |config: &SdsConfig| {
+            let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, devices: _ } = config.clone();
+            (name, mdm, data_dir, data, control, management, busy_poll)
+        };
+        if of(fresh) != of(self.config) {
+            warn!("a reload only adds devices; the other configuration changes take effect at the next restart");
+        }
+        for entry in self.entries.iter().filter(|entry| fresh.devices.iter().all(|device| device.path != entry.path)) {
+            let path = entry.path.display();
+            warn!(%path, "a device is no longer in the configuration; it stays in service until the next restart");
+        }
+    }
+
+    async fn add_device(&mut self, device: DeviceFile, feeds: &mut JoinSet<()>) {
+        if let Err(error) = self.open_and_start(device.clone(), feeds).await {
+            let refused = RefusedDevice::new(device, &error);
+            let is_known = |known: &RefusedDevice| known.file.path == refused.file.path && known.why == refused.why;
+            if !self.server.refused().iter().any(is_known) {
+                let path = refused.file.path.display();
+                error!(%path, why = refused.why, "device refused and left untouched; the others stay in service");
+            }
+            self.server.inventory.refuse(refused);
+        }
+    }
+
+    async fn open_and_start(&mut self, file: DeviceFile, feeds: &mut JoinSet<()>) -> Result<(), SdsError> {
+        let Some(meta) = self.meta.clone() else {
+            let what = "no device can be added while the other devices of this server are waiting for missing files"
+                .to_owned();
+            return Err(SdsError::Device { path: file.path, source: OpenError::NotReady { what } });
+        };
+        // Fetch the MDM's records again, to include what has registered since this process started.
+        let context = OpenContext {
+            to_reinitialize: self.to_reinitialize.clone(),
+            ..self.registration.introduce(self.identity).await?
+        };
+        let (cluster, sds, wanted) = (context.cluster, context.sds, file.clone());
+        let opening = tokio::task::spawn_blocking(move || devices::open_one(&wanted, &context, &meta));
+        let opened_at = MonotonicTime::now();
+        let (store, opened) = opening.await.expect("opening a device does not panic")?;
+        let open = OpenDevice { file, store, opened };
+        let (id, registered) = self.registration.register_added_device(self.identity, &mut self.rows, &open).await?;
+        self.registered = registered;
+        let (file, opened_uuid) = (open.file.clone(), open.opened.superblock.uuid);
+        let path = file.path.clone();
+        let common = DataThreadSettings {
+            cluster,
+            sds,
+            opened_at,
+            registered,
+            busy_poll: self.config.busy_poll,
+            tls: self.server.client.tls().clone(),
+            reports: self.reports.clone(),
+        };
+        let handle = common.start(id, open)?;
+        feeds.spawn(feed_maps(Arc::clone(self.server), handle.clone(), self.watcher.clone()));
+        // There is no await between starting the thread and this line, so shutdown always finds the device in the
+        // roster.
+        self.server.inventory.add(handle, &path);
+        self.to_reinitialize.remove(&opened_uuid);
+        self.entries.retain(|entry| entry.path != path);
+        self.entries.push(file);
+        info!(sds = %self.server.name, device = %id, path = %path.display(), "added device in service");
+        Ok(())
+    }
+}

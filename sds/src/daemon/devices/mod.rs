@@ -1,0 +1,547 @@
+//! Opens the configured devices, formatting new ones. A refused device is reported and left untouched while the others
+//! serve. Devices that have lost acknowledged data are handled in `incomplete`.
+
+pub(super) mod hot_add;
+pub(super) mod inventory;
+pub(super) mod missing_data;
+pub(super) mod reopen;
+pub(super) mod start_data_thread;
+pub(super) mod watchdog;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Seek as _, SeekFrom},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use pflex_common::durable_file;
+use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
+
+use super::{DeviceFile, SdsConfig, SdsError};
+use crate::{
+    device::{FileConfig, raw_disk, thin_detection},
+    store::{
+        self, FormatConfig, IfIncomplete, LocalDb, MetaStore, OpenError, OpenReport, Store, StoreConfig, Superblock,
+    },
+};
+
+/// Bytes read at a time when checking whether a block device is blank.
+const BLANK_CHECK_BYTES: usize = 1 << 20;
+
+/// A device that was opened successfully.
+pub(super) struct OpenDevice {
+    pub(super) file: DeviceFile,
+    pub(super) store: Store,
+    pub(super) opened: OpenReport,
+}
+
+/// A configured device that could not be opened.
+#[derive(Clone, Debug)]
+pub(crate) struct RefusedDevice {
+    /// The device's entry in the configuration.
+    pub(crate) file: DeviceFile,
+    pub(crate) why: String,
+    /// Set if the device lacks acknowledged data. It may serve again once the data is back, or be reinitialised.
+    pub(super) incomplete: Option<DeviceUuid>,
+    /// Another process has it open.
+    pub(super) busy: bool,
+    /// Its disk is not attached.
+    pub(super) missing: bool,
+}
+
+impl RefusedDevice {
+    pub(super) fn new(file: DeviceFile, error: &SdsError) -> Self {
+        let incomplete = match error {
+            SdsError::Device { source: OpenError::Incomplete { superblock, .. }, .. } => Some(superblock.uuid),
+            _ => None,
+        };
+        let busy = matches!(error, SdsError::Device { source: OpenError::Busy { .. }, .. });
+        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error) }
+    }
+
+    /// Whether a missing disk has appeared, or a busy one was released. May block.
+    pub(super) fn has_become_available(&self) -> bool {
+        (self.missing && self.file.path.exists()) || (self.busy && raw_disk::is_unclaimed(&self.file.path))
+    }
+}
+
+const fn is_missing(error: &SdsError) -> bool {
+    matches!(error, SdsError::Device { source: OpenError::Missing, .. })
+}
+
+/// The MDM's record of a device. Device files that are behind this record are stale (S26).
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct MdmDeviceRecord {
+    /// The newest incarnation that has registered.
+    pub(super) incarnation: Incarnation,
+    /// The number of journal batches that were reported as durable.
+    pub(super) journal_groups: u64,
+    /// An operator has chosen to continue with the stale files.
+    pub(super) accept_stale: bool,
+}
+
+/// The conditions for opening devices: their cluster and server, and the MDM's records of them.
+#[derive(Clone, Default, Debug)]
+pub(super) struct OpenContext {
+    pub(super) cluster: ClusterId,
+    pub(super) sds: SdsId,
+    /// The MDM's record of each device.
+    pub(super) mdm_records: BTreeMap<DeviceUuid, MdmDeviceRecord>,
+    /// A device that has a lower id and no record was removed from the cluster.
+    pub(super) removed_below: DeviceId,
+    /// In a restored cluster, so was a device with a higher id than this. The backup does not know the ids in between
+    /// (S19).
+    pub(super) removed_above: Option<DeviceId>,
+    /// Devices to reinitialise if they are incomplete, because their data was given up or is not needed.
+    pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
+}
+
+impl OpenContext {
+    fn is_removed(&self, device: &Superblock) -> bool {
+        let is_of_here = device.cluster == self.cluster && device.sds == self.sds;
+        is_of_here && self.was_id_assigned(device.device) && !self.mdm_records.contains_key(&device.uuid)
+    }
+
+    fn was_id_assigned(&self, id: DeviceId) -> bool {
+        id != DeviceId::default() && (id < self.removed_below || self.removed_above.is_some_and(|bound| id > bound))
+    }
+
+    fn store_config(&self, device: DeviceUuid) -> StoreConfig {
+        let MdmDeviceRecord { incarnation: registered, journal_groups, accept_stale } =
+            self.mdm_records.get(&device).copied().unwrap_or_default();
+        let if_incomplete = match self.to_reinitialize.contains(&device) {
+            _ if accept_stale => IfIncomplete::AcceptStale,
+            true => IfIncomplete::Reinitialize,
+            false => IfIncomplete::Refuse,
+        };
+        StoreConfig { registered, journal_groups, if_incomplete, ..StoreConfig::new(self.cluster, self.sds) }
+    }
+}
+
+/// The result of opening the configured devices.
+pub(super) struct Devices {
+    pub(super) open: Vec<OpenDevice>,
+    pub(super) refused: Vec<RefusedDevice>,
+    /// The metadata store that the devices share. `None` if all devices are waiting for missing files, which may
+    /// include this store.
+    pub(super) meta: Option<Arc<dyn MetaStore>>,
+}
+
+/// Opens the configured devices concurrently, and formats those that do not exist.
+///
+/// # Errors
+/// If no device can be opened and none is merely incomplete: an operator must fix the configuration or the disks.
+pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Result<Devices, SdsError> {
+    let path = local_db(config);
+    // Opening blocks (a format writes the whole journal, an open replays it), so keep it off the runtime's threads.
+    let opening = tokio::task::spawn_blocking(move || {
+        LocalDb::open(&path, &[]).map_err(|source| SdsError::Meta { path, source })
+    });
+    let meta: Arc<dyn MetaStore> = opening.await.expect("opening a device does not panic")?;
+    let opening: Vec<_> = config
+        .devices
+        .iter()
+        .map(|device| {
+            let (device, meta, context) = (device.clone(), Arc::clone(&meta), context.clone());
+            tokio::task::spawn_blocking(move || {
+                let opened = open_one(&device, &context, &meta);
+                (device, opened)
+            })
+        })
+        .collect();
+    let mut devices = Devices { open: Vec::new(), refused: Vec::new(), meta: Some(meta) };
+    let mut first = None;
+    for opening in opening {
+        match opening.await.expect("opening a device does not panic") {
+            (file, Ok((store, opened))) => devices.open.push(OpenDevice { file, store, opened }),
+            (file, Err(error)) => {
+                let refused = RefusedDevice::new(file, &error);
+                let path = refused.file.path.display();
+                tracing::error!(%path, why = refused.why, "device refused and left untouched");
+                devices.refused.push(refused);
+                // A missing disk takes precedence: its exit status makes systemd restart the server.
+                if first.is_none() || is_missing(&error) {
+                    first = Some(error);
+                }
+            }
+        }
+    }
+    match first {
+        Some(_) if devices.open.is_empty() && devices.refused.iter().any(|device| device.incomplete.is_some()) => {
+            // Close the metadata store, so that the correct one can be put in its place.
+            devices.meta = None;
+            Ok(devices)
+        }
+        Some(error) if devices.open.is_empty() => Err(error),
+        Some(_) | None => Ok(devices),
+    }
+}
+
+/// Returns the path of the metadata database that a server's devices share.
+pub(super) fn local_db(config: &SdsConfig) -> PathBuf {
+    config.data_dir.join("sds_local.db")
+}
+
+/// Detects a missing or unmounted data directory: `sds_local.db` is absent although devices have been used with one.
+/// Then nothing is created and all devices are refused, including new ones, whose metadata would be lost when the real
+/// directory returns. Returns `None` if the database exists, or is not needed because all used devices may be
+/// reinitialised.
+pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid>) -> Option<(ClusterId, Devices)> {
+    let path = local_db(config);
+    if path.exists() {
+        return None;
+    }
+    let look = |file: &DeviceFile| match store::inspect(&FileConfig::default_layout(&file.path)) {
+        Ok(superblock) => Some(superblock),
+        Err(OpenError::Incomplete { superblock, .. }) => Some(*superblock),
+        Err(_) => None,
+    };
+    let found: Vec<(&DeviceFile, Option<Superblock>)> = config.devices.iter().map(|file| (file, look(file))).collect();
+    let used = |superblock: &Superblock| superblock.device != DeviceId(0) && !superblock.reinitialized;
+    let needs = found.iter().filter_map(|(_, superblock)| superblock.filter(used));
+    let cluster = needs.clone().find(|superblock| !emptied.contains(&superblock.uuid))?.cluster;
+    let refused = found.iter().map(|(file, superblock)| {
+        let what = format!(
+            "{} is missing, and the devices cannot be read without this metadata; check that the data \
+                 directory is mounted",
+            path.display()
+        );
+        let path = file.path.clone();
+        let error = match superblock.filter(used) {
+            Some(superblock) => {
+                SdsError::Device { path, source: OpenError::Incomplete { superblock: Box::new(superblock), what } }
+            }
+            None => SdsError::Device { path, source: OpenError::NotReady { what } },
+        };
+        RefusedDevice::new((*file).clone(), &error)
+    });
+    let refused: Vec<_> = refused.collect();
+    for device in &refused {
+        tracing::error!(path = %device.file.path.display(), why = device.why, "device refused and left untouched");
+    }
+    Some((cluster, Devices { open: Vec::new(), refused, meta: None }))
+}
+
+/// Formats an error and its causes on one line.
+pub(super) fn describe(error: &SdsError) -> String {
+    let mut said = error.to_string();
+    let mut cause = std::error::Error::source(error).and_then(std::error::Error::source);
+    while let Some(error) = cause {
+        said = format!("{said}: {error}");
+        cause = error.source();
+    }
+    said
+}
+
+pub(super) fn open_one(
+    device: &DeviceFile,
+    context: &OpenContext,
+    meta: &Arc<dyn MetaStore>,
+) -> Result<(Store, OpenReport), SdsError> {
+    let OpenContext { cluster, sds, .. } = *context;
+    let refused = |source| SdsError::Device { path: device.path.clone(), source };
+    let files = FileConfig { sparse: device.sparse, ..FileConfig::default_layout(&device.path) };
+    let is_block = device.path.exists() && files.journal_path.is_none();
+    // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is
+    // blank: a wrong path must never destroy data.
+    if !device.path.exists() {
+        if device.path.is_symlink() || raw_disk::is_among_device_nodes(&device.path) {
+            return Err(refused(OpenError::Missing));
+        }
+        check_backing_storage(device)?;
+        tracing::info!(path = %device.path.display(), bytes = device.size_bytes, "formatting a new device");
+        create_file_device(device, cluster, sds, meta.as_ref())?;
+    } else if is_block && device.format_if_blank && is_blank(&device.path).map_err(refused)? {
+        check_backing_storage(device)?;
+        tracing::info!(path = %device.path.display(), "formatting a blank block device");
+        let format = new_format(device, cluster, sds);
+        Store::format_files(&files, 0, false, meta.as_ref(), &format).map_err(refused)?;
+    }
+    if !is_block && raw_disk::is_among_device_nodes(&device.path) {
+        let path = device.path.display();
+        tracing::warn!(%path, "the device is a file in RAM, not a disk, and is lost at the next reboot; drain and remove it");
+    }
+    // Only warn about an existing thin-provisioned device: it was created by a release without this check, or on
+    // purpose.
+    if let Ok(Some(doubt)) = thin_detection::device_risk(&device.path) {
+        tracing::warn!(path = %device.path.display(), "the device's space is not guaranteed: {doubt}");
+    }
+    let superblock = match store::inspect(&files) {
+        Ok(superblock) => superblock,
+        Err(OpenError::Incomplete { superblock, .. }) => *superblock,
+        Err(error) => return Err(refused(error)),
+    };
+    if context.is_removed(&superblock) {
+        // Registering a removed device would make the MDM refuse this server's other devices too.
+        return Err(refused(OpenError::Removed { device: superblock.device }));
+    }
+    Store::open_files(&files, Arc::clone(meta), context.store_config(superblock.uuid)).map_err(refused)
+}
+
+/// Refuses to create a device on storage that cannot guarantee its space, unless `allow_thin` is set.
+fn check_backing_storage(device: &DeviceFile) -> Result<(), SdsError> {
+    let refused = |source| SdsError::Device { path: device.path.clone(), source };
+    let parent = device.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let doubt = if device.path.exists() {
+        thin_detection::device_risk(&device.path)
+    } else {
+        thin_detection::directory_risk(parent)
+    };
+    // Ignore a failed probe: creating the device will fail too, with a better error.
+    match doubt.ok().flatten() {
+        Some(doubt) if !device.allow_thin => Err(refused(OpenError::Thin { risk: doubt })),
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn new_format(device: &DeviceFile, cluster: ClusterId, sds: SdsId) -> FormatConfig {
+    let uuid = DeviceUuid(uuid::Uuid::new_v4());
+    FormatConfig { cluster, sds, uuid, journal_bytes: device.journal_bytes }
+}
+
+/// Returns whether a block device's first 4 MiB and last MiB are zeros. Partition tables, file systems and volume
+/// managers have their signatures there.
+fn is_blank(path: &Path) -> Result<bool, OpenError> {
+    let look = || -> io::Result<bool> {
+        let mut file = File::open(path)?;
+        let end = file.seek(SeekFrom::End(0))?;
+        let mut piece = vec![0; BLANK_CHECK_BYTES];
+        for at in [0, 1, 2, 3]
+            .map(|n| n * BLANK_CHECK_BYTES as u64)
+            .into_iter()
+            .chain([end.saturating_sub(BLANK_CHECK_BYTES as u64)])
+        {
+            let length = usize::try_from(end.saturating_sub(at)).unwrap_or(BLANK_CHECK_BYTES).min(BLANK_CHECK_BYTES);
+            file.read_exact_at(&mut piece[..length], at)?;
+            if piece[..length].iter().any(|byte| *byte != 0) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    look().map_err(|source| OpenError::File { action: "inspect", path: path.to_owned(), source })
+}
+
+/// Creates a file device under temporary names, then renames the journal and finally the data file. After any crash, a
+/// device under its final name is therefore complete.
+fn create_file_device(
+    device: &DeviceFile,
+    cluster: ClusterId,
+    sds: SdsId,
+    meta: &dyn MetaStore,
+) -> Result<(), SdsError> {
+    let refused = |source| SdsError::Device { path: device.path.clone(), source };
+    let file = |action, path: &Path| {
+        let path = path.to_owned();
+        move |source| refused(OpenError::File { action, path, source })
+    };
+    if let Some(missing) = device.path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
+        // Do not create the directory: it may be on a disk that is not mounted yet.
+        let what = format!("directory {} does not exist; create it, or mount its disk", missing.display());
+        return Err(refused(OpenError::NotReady { what }));
+    }
+    let mut unfinished = device.path.as_os_str().to_owned();
+    unfinished.push(".unfinished");
+    let (made, wanted) = (FileConfig::default_layout(Path::new(&unfinished)), FileConfig::default_layout(&device.path));
+    for path in [Some(&made.path), made.journal_path.as_ref()].into_iter().flatten() {
+        remove_if_exists(path).map_err(file("remove the unfinished", path))?;
+    }
+    if let Some(journal) = wanted.journal_path.as_ref().filter(|journal| journal.exists()) {
+        // A journal without a device id was renamed just before a crash and never registered, so it can go. Otherwise
+        // its data file is missing, and creating a new one would hide that.
+        match store::inspect(&FileConfig { path: journal.clone(), journal_path: None, sparse: false }) {
+            Ok(superblock) if superblock.device != DeviceId(0) => {
+                let reason = format!(
+                    "the data file is missing although its journal {} exists; check that its disk is mounted",
+                    journal.display()
+                );
+                return Err(refused(OpenError::Damaged { reason }));
+            }
+            Ok(_) | Err(_) => remove_if_exists(journal).map_err(file("remove", journal))?,
+        }
+    }
+    let format = new_format(device, cluster, sds);
+    Store::format_files(&made, device.size_bytes, device.preallocate, meta, &format).map_err(refused)?;
+    if let (Some(from), Some(to)) = (&made.journal_path, &wanted.journal_path) {
+        std::fs::rename(from, to).map_err(file("rename to", to))?;
+    }
+    std::fs::rename(&made.path, &wanted.path).map_err(file("rename to", &wanted.path))?;
+    durable_file::sync_parent(&wanted.path)?;
+    Ok(())
+}
+
+fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod raw_disk_tests;
+
+#[cfg(test)]
+mod tests {
+    use pflex_common::net::Endpoint;
+
+    use super::*;
+    use crate::store::MemoryMeta;
+
+    pub(super) fn device(dir: &Path) -> DeviceFile {
+        let path = dir.join("device0");
+        DeviceFile {
+            path,
+            size_bytes: 64 << 20,
+            journal_bytes: Some(0),
+            pool: String::new(),
+            preallocate: false,
+            sparse: false,
+            format_if_blank: false,
+            allow_thin: false,
+        }
+    }
+
+    #[test]
+    fn a_restored_cluster_remembers_the_devices_of_its_backup_and_those_since_the_restore() {
+        let context = OpenContext { removed_below: DeviceId(4), removed_above: Some(DeviceId(100)), ..open_context(1) };
+        let remembered = [0, 3, 4, 100, 101].map(|id| context.was_id_assigned(DeviceId(id)));
+        assert_eq!(remembered, [false, true, false, false, true]);
+    }
+
+    pub(super) fn open_context(cluster: u8) -> OpenContext {
+        OpenContext { cluster: ClusterId::from_bytes([cluster; 16]), sds: SdsId(1), ..OpenContext::default() }
+    }
+
+    pub(super) fn open(device: &DeviceFile, meta: &Arc<dyn MetaStore>) -> Result<(Store, OpenReport), SdsError> {
+        open_one(device, &open_context(1), meta)
+    }
+
+    #[test]
+    fn a_format_that_was_interrupted_is_done_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+        let device = device(dir.path());
+        for leftover in ["device0.unfinished", "device0.unfinished.journal", "device0.journal"] {
+            std::fs::write(dir.path().join(leftover), b"half").unwrap();
+        }
+        let (_, report) = open(&device, &meta).unwrap();
+        assert!(!report.reinitialized);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "device and journal, nothing else");
+    }
+
+    #[test]
+    fn a_device_that_is_missing_beside_its_journal_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+        let device = device(dir.path());
+        let (mut store, _) = open(&device, &meta).unwrap();
+        store.mark_registered(DeviceId(3)).unwrap();
+        drop(store);
+        std::fs::remove_file(&device.path).unwrap();
+        let error = open(&device, &meta).map(drop).unwrap_err();
+        assert!(error.to_string().contains("check that its disk is mounted"), "{error}");
+    }
+
+    #[test]
+    fn a_missing_directory_is_reported_and_not_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+        let mount = dir.path().join("disk7");
+        let error = open(&device(&mount), &meta).map(drop).unwrap_err();
+        let said = describe(&error);
+        assert!(said.contains(&format!("directory {} does not exist", mount.display())) && !mount.exists(), "{said}");
+    }
+
+    pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
+        SdsConfig {
+            busy_poll: std::time::Duration::ZERO,
+            name: "s".to_owned(),
+            mdm: Vec::new(),
+            data_dir: dir.join("data"),
+            data: Endpoint::new("127.0.0.1", 0).into(),
+            control: Endpoint::new("127.0.0.1", 0).into(),
+            management: Endpoint::new("127.0.0.1", 0).into(),
+            devices,
+        }
+    }
+
+    #[tokio::test]
+    async fn without_the_data_directory_devices_are_refused_and_nothing_is_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let devices =
+            ["device0", "device1"].map(|name| DeviceFile { path: dir.path().join(name), ..device(dir.path()) });
+        let config = config(dir.path(), devices.to_vec());
+        std::fs::create_dir(&config.data_dir).unwrap();
+        let alone = SdsConfig { devices: devices[..1].to_vec(), ..config.clone() };
+        assert!(without_data_dir(&alone, &BTreeSet::new()).is_none(), "a new server makes one");
+        let mut all = open_all(&alone, &open_context(1)).await.unwrap();
+        all.open[0].store.mark_registered(DeviceId(3)).unwrap();
+        let uuid = all.open[0].opened.superblock.uuid;
+        drop(all);
+        assert!(without_data_dir(&alone, &BTreeSet::new()).is_none());
+
+        let aside = dir.path().join("aside");
+        std::fs::rename(&config.data_dir, &aside).unwrap();
+        let (cluster, refused) = without_data_dir(&config, &BTreeSet::new()).expect("it is missed");
+        assert_eq!((cluster, refused.open.len(), refused.meta.is_some()), (open_context(1).cluster, 0, false));
+        assert_eq!(refused.refused.iter().map(|device| device.incomplete).collect::<Vec<_>>(), [Some(uuid), None]);
+        assert!(refused.refused.iter().all(|device| device.why.contains("sds_local.db is missing")));
+        assert!(!config.data_dir.exists() && !devices[1].path.exists(), "nothing is made");
+        assert!(without_data_dir(&config, &BTreeSet::from([uuid])).is_none(), "what nobody needs begins anew");
+
+        // Another server's directory: its database must be closed again, so that the correct one can replace it.
+        std::fs::create_dir(&config.data_dir).unwrap();
+        let others = SdsConfig { devices: devices[1..].to_vec(), ..config.clone() };
+        drop(open_all(&others, &open_context(1)).await.unwrap());
+        let refused = open_all(&alone, &open_context(1)).await.unwrap();
+        assert!(refused.meta.is_none() && refused.refused[0].incomplete == Some(uuid), "{:?}", refused.refused);
+        std::fs::remove_dir_all(&config.data_dir).unwrap();
+        std::fs::rename(&aside, &config.data_dir).unwrap();
+        assert!(!open_all(&alone, &open_context(1)).await.unwrap().open[0].opened.reinitialized);
+    }
+
+    #[tokio::test]
+    async fn a_device_that_is_refused_does_not_keep_the_others_from_serving() {
+        let dir = tempfile::tempdir().unwrap();
+        let devices: Vec<_> =
+            (0..3).map(|n| DeviceFile { path: dir.path().join(format!("device{n}")), ..device(dir.path()) }).collect();
+        let config = config(dir.path(), devices);
+        let context = open_context(1);
+        let open = || open_all(&config, &context);
+        let all = open().await.unwrap();
+        assert_eq!((all.open.len(), all.refused.len()), (3, 0));
+        drop(all);
+        let garbage = vec![7; 64 << 20];
+        std::fs::write(&config.devices[1].path, &garbage).unwrap();
+        let some = open().await.unwrap();
+        let paths: Vec<_> = some.open.iter().map(|device| &device.file.path).collect();
+        assert_eq!(paths, [&config.devices[0].path, &config.devices[2].path]);
+        assert_eq!(some.refused[0].file.path, config.devices[1].path);
+        assert!(some.refused[0].why.contains("is refused: "), "{}", some.refused[0].why);
+        assert!(std::fs::read(&config.devices[1].path).unwrap() == garbage, "it is left as it is");
+        drop(some);
+        for device in &config.devices {
+            std::fs::write(&device.path, &garbage).unwrap();
+        }
+        assert!(matches!(open().await.map(drop), Err(SdsError::Device { path, .. }) if path == config.devices[0].path));
+    }
+
+    #[test]
+    fn a_data_file_of_another_device_is_refused() {
+        for (other_size, other_journal) in [(64 << 20, 0), (80 << 20, 0), (96 << 20, 32 << 20)] {
+            let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+            let ours = device(here.path());
+            let theirs =
+                DeviceFile { size_bytes: other_size, journal_bytes: Some(other_journal), ..device(there.path()) };
+            drop(open(&ours, &meta).unwrap());
+            drop(open_one(&theirs, &open_context(2), &meta).unwrap());
+            std::fs::copy(&theirs.path, &ours.path).unwrap();
+            let error = open(&ours, &meta).map(drop).unwrap_err();
+            assert!(error.to_string().contains("is refused"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Puts an opened and registered device into service: starts its data thread and feeds it cluster maps.
+
+use std::{sync::Arc, time::Duration};
+
+use pflex_common::{clock::MonotonicTime, map, net::TlsContext};
+use pflex_proto::ids::{ClusterId, DeviceId, Member, Revision, SdsId};
+use tokio::sync::mpsc;
+
+use super::OpenDevice;
+use crate::{
+    daemon::{SdsError, Server},
+    worker::{self, Command, DeviceHandle, Report, WorkerConfig},
+};
+
+/// The settings shared by devices that were opened and registered together.
+pub(crate) struct DataThreadSettings {
+    pub(crate) cluster: ClusterId,
+    pub(crate) sds: SdsId,
+    pub(crate) opened_at: MonotonicTime,
+    /// The revision of the map that has their registration.
+    pub(crate) registered: Revision,
+    pub(crate) busy_poll: Duration,
+    pub(crate) tls: TlsContext,
+    pub(crate) reports: mpsc::Sender<Report>,
+}
+
+impl DataThreadSettings {
+    /// Records the id that the MDM assigned to a device, and starts its data thread.
+    pub(crate) fn start(&self, device: DeviceId, open: OpenDevice) -> Result<DeviceHandle, SdsError> {
+        let OpenDevice { file, mut store, opened } = open;
+        store.mark_registered(device).map_err(|source| SdsError::Device { path: file.path, source })?;
+        let own = Member { device, sds: self.sds, incarnation: opened.superblock.incarnation };
+        let worker = WorkerConfig {
+            cluster: self.cluster,
+            own,
+            store,
+            opened,
+            opened_at: self.opened_at,
+            registered: self.registered,
+            stale_replica_grace: worker::STALE_REPLICA_GRACE,
+            busy_poll: self.busy_poll,
+            tls: self.tls.clone(),
+            reports: self.reports.clone(),
+        };
+        worker::spawn(worker).map_err(SdsError::Threads)
+    }
+}
+
+/// Forwards each cluster map to one device. Every device has its own task, so that a hung one cannot block the others.
+pub(crate) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut watcher: map::Watcher) {
+    while watcher.changed().await.is_ok() {
+        let Some(map) = watcher.borrow_and_update().clone() else { continue };
+        if map.generation != server.generation {
+            // S19: the cluster was restored. No device may act on its map before this server has reported its state.
+            return server.restored.cancel();
+        }
+        device.send(Command::Map(map)).await;
+    }
+}
+
+/// Lets a server whose devices are all refused confirm maps, so that unmaps do not wait for it.
+pub(crate) async fn track_map_revision(server: Arc<Server>, mut watcher: map::Watcher) {
+    while watcher.changed().await.is_ok() {
+        let map = watcher.borrow_and_update().clone();
+        if let Some(map) = map.filter(|map| map.generation == server.generation) {
+            server.inventory.set_map_revision(map.revision);
+        }
+    }
+}

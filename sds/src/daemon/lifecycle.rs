@@ -1,0 +1,330 @@
+//! One run of the server, phase by phase: it binds its ports, learns its identity, opens and registers its devices,
+//! starts the data threads and background tasks, serves until it must stop or restart, and closes its devices.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use pflex_common::{
+    clock::MonotonicTime,
+    map,
+    mdm::{CallTimeouts, MdmClient},
+    net::{self, TlsContext},
+    registration::{Takeover, advertised_address},
+    shutdown::Shutdown,
+    telemetry,
+};
+use pflex_proto::{
+    ids::{ClusterId, DeviceId, DeviceUuid, ProcessId, SdsId},
+    pb::{Addresses, ComponentKind, LeaveRequest, liveness_client::LivenessClient},
+};
+use tokio::{net::TcpListener, sync::mpsc, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use super::{
+    ExitReason, Reload, ReopenState, SdsConfig, SdsError, Server,
+    cluster_identity::Identity,
+    data_port,
+    devices::{self, hot_add, inventory, reopen, start_data_thread, watchdog},
+    grpc_ports, health, heartbeat, mdm_reports,
+    recovery::map_catalog,
+    registration::{self, Registration},
+    snapshot_barrier,
+};
+use crate::{
+    metrics,
+    worker::{DeviceHandle, Report},
+};
+
+/// Capacity of the report queue: enough for a proposal from every PG of every device.
+const MAX_REPORTS: usize = 4096;
+
+/// Timeout for closing the devices when they must be reopened or this process has been superseded.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for handing the PGs over to other servers at shutdown.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which the confirmed map revision is polled during that handover.
+const CONFIRM_POLL: Duration = Duration::from_millis(10);
+
+/// Serves until `shutdown`, or until all devices must be reopened.
+pub(super) async fn serve(
+    config: SdsConfig,
+    tls: &TlsContext,
+    reload: &mut Reload,
+    shutdown: Shutdown,
+    ReopenState { entries, to_reinitialize, backoff }: &mut ReopenState,
+) -> Result<ExitReason, SdsError> {
+    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
+    let process = ProcessId(uuid::Uuid::new_v4());
+    let ports = Ports::bind(&config).await?;
+    pflex_common::startup::announce_listening();
+    let LocalState { mut identity, client, without_dir } = LocalState::load(&config, tls, to_reinitialize).await?;
+    let addresses = ports.addresses(&config);
+    let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
+
+    let opened_at = MonotonicTime::now();
+    let (cluster, id, devices::Devices { open, refused, meta }, known) = tokio::select! {
+        () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
+        opened = open(&registration, &mut identity, without_dir, to_reinitialize) => opened?,
+    };
+    telemetry::set_attribute(telemetry::CLUSTER, cluster);
+    let registration::RegisteredDevices { ids, registered, generation, rows } = known;
+    to_reinitialize.retain(|uuid| open.iter().all(|device| device.opened.superblock.uuid != *uuid));
+    let (reports, report_queue) = mpsc::channel(MAX_REPORTS);
+    let common = start_data_thread::DataThreadSettings {
+        cluster,
+        sds: id,
+        opened_at,
+        registered,
+        busy_poll: config.busy_poll,
+        tls: tls.clone(),
+        reports: reports.clone(),
+    };
+    let handles = start_devices(&config.name, common, ids, open)?;
+    let server = Arc::new(Server {
+        name: config.name.clone(),
+        id,
+        process,
+        client: client.clone(),
+        inventory: inventory::DeviceInventory::new(handles, refused),
+        started: Instant::now(),
+        takeover: Takeover::default(),
+        log_time: heartbeat::SharedLogTime::default(),
+        generation,
+        restored: CancellationToken::new(),
+        stopping: CancellationToken::new(),
+        leader: Default::default(),
+    });
+
+    let _published = metrics::publish(&server);
+    // The map watch outlives `shutdown`: a stopping server follows the map until other servers have taken over.
+    let until = Shutdown::new();
+    let watching = until.clone().drop_guard();
+    let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
+    let watcher = map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
+    let tasks = start_tasks(&server, &watcher, ports.data, report_queue);
+    let newcomers = hot_add::HotAdd {
+        server: &server,
+        config: &config,
+        meta,
+        registration,
+        identity: &mut identity,
+        rows,
+        registered,
+        reports,
+        watcher,
+        entries,
+        to_reinitialize,
+    };
+    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), config.mdm.clone(), tls);
+    let planes = grpc_ports::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
+    let planes = planes.map_err(SdsError::Threads)?;
+    let mut reopen_reason = None;
+    let superseded = tokio::select! {
+        () = shutdown.cancelled() => None,
+        why = reopen::wait_until_needed(&server, backoff) => {
+            reopen_reason = Some(ExitReason::PgsStuck(why));
+            None
+        }
+        () = server.takeover.declared() => server.takeover.why().map(ToOwned::to_owned),
+        () = server.restored.cancelled() => None,
+        why = newcomers.run(reload) => {
+            reopen_reason = Some(ExitReason::DevicesAvailable(why));
+            None
+        }
+    };
+    if shutdown.is_cancelled() && superseded.is_none() {
+        hand_over_pgs(&server).await;
+    }
+    drop(watching);
+    StopReasons { reopen_reason, superseded }.shut_down(&server, &shutdown, tasks, planes).await
+}
+
+/// The listeners of the process, which are bound before anything else happens.
+struct Ports {
+    data: TcpListener,
+    control: TcpListener,
+    management: TcpListener,
+}
+
+impl Ports {
+    async fn bind(config: &SdsConfig) -> Result<Self, SdsError> {
+        Ok(Self {
+            data: net::listen("SDS data", &config.data.listen).await?,
+            control: net::listen("SDS control", &config.control.listen).await?,
+            management: net::listen("SDS management", &config.management.listen).await?,
+        })
+    }
+
+    /// Returns the addresses to advertise for these ports.
+    fn addresses(&self, config: &SdsConfig) -> Addresses {
+        Addresses {
+            data: advertised_address(&config.data, &self.data).to_string(),
+            control: advertised_address(&config.control, &self.control).to_string(),
+            management: advertised_address(&config.management, &self.management).to_string(),
+            ..Default::default()
+        }
+    }
+}
+
+/// The server's local state, before it has contacted any MDM.
+struct LocalState {
+    identity: Identity,
+    client: MdmClient,
+    /// The devices, all refused, if the data directory is missing.
+    without_dir: Option<devices::Devices>,
+}
+
+impl LocalState {
+    async fn load(config: &SdsConfig, tls: &TlsContext, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
+        let looking = (config.clone(), emptied.clone());
+        let looking = tokio::task::spawn_blocking(move || devices::without_data_dir(&looking.0, &looking.1));
+        let without_dir = looking.await.expect("inspecting the devices does not panic");
+        let name = format!("sds {}", config.name);
+        let (identity, client) = match &without_dir {
+            // The client persists the MDM members, because all configured ones may have been replaced by the next
+            // start.
+            None => (
+                Identity::open(&config.data_dir)?,
+                MdmClient::with_members_file(name, config.mdm.clone(), config.data_dir.join("mdms"), tls),
+            ),
+            Some((cluster, _)) => {
+                (Identity::without_dir(&config.data_dir, *cluster)?, MdmClient::new(name, config.mdm.clone(), tls))
+            }
+        };
+        Ok(Self { identity, client, without_dir: without_dir.map(|(_, refused)| refused) })
+    }
+}
+
+/// Opens the devices between the two registration steps: after introducing the server, before registering its devices.
+async fn open(
+    registration: &Registration<'_>,
+    identity: &mut Identity,
+    without_dir: Option<devices::Devices>,
+    emptied: &BTreeSet<DeviceUuid>,
+) -> Result<(ClusterId, SdsId, devices::Devices, registration::RegisteredDevices), SdsError> {
+    let context = devices::OpenContext { to_reinitialize: emptied.clone(), ..registration.introduce(identity).await? };
+    let devices = match without_dir {
+        None => devices::open_all(registration.config, &context).await?,
+        Some(refused) => refused,
+    };
+    let known = registration.register_devices(identity, &devices.open).await?;
+    Ok((context.cluster, context.sds, devices, known))
+}
+
+fn start_devices(
+    name: &str,
+    common: start_data_thread::DataThreadSettings,
+    ids: Vec<DeviceId>,
+    open: Vec<devices::OpenDevice>,
+) -> Result<Vec<DeviceHandle>, SdsError> {
+    let start = |(device, open): (DeviceId, devices::OpenDevice)| {
+        let (emptied, replayed) = (open.opened.reinitialized, open.opened.replayed_groups);
+        let handle = common.start(device, open)?;
+        info!(sds = %name, %device, incarnation = %handle.own.incarnation, emptied, replayed, "device in service");
+        Ok(handle)
+    };
+    ids.into_iter().zip(open).map(start).collect()
+}
+
+/// Starts the background tasks that run alongside the data threads.
+fn start_tasks(
+    server: &Arc<Server>,
+    watcher: &map::Watcher,
+    data: TcpListener,
+    reports: mpsc::Receiver<Report>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    for device in server.devices().iter() {
+        tasks.spawn(start_data_thread::feed_maps(Arc::clone(server), device.clone(), watcher.clone()));
+    }
+    tasks.spawn(watchdog::run(Arc::clone(server)));
+    tasks.spawn(health::sample_rates(Arc::clone(server)));
+    tasks.spawn(data_port::run(Arc::clone(server), data));
+    tasks.spawn(heartbeat::run(Arc::clone(server)));
+    tasks.spawn(snapshot_barrier::run(Arc::clone(server)));
+    tasks.spawn(health::report(Arc::clone(server)));
+    tasks.spawn(mdm_reports::run(Arc::clone(server), reports));
+    tasks
+}
+
+/// Hands this server's PGs over before it stops, so that the stop is not counted as a failure and no client waits. A
+/// leader that does not answer, or is too old to support this, detects the stop like any failure.
+async fn hand_over_pgs(server: &Server) {
+    server.stopping.cancel();
+    let request = LeaveRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
+    let call = |connection| {
+        let request = request.clone();
+        async move { LivenessClient::new(connection).leave(request).await }
+    };
+    let left = async {
+        let without = server.client.read(CallTimeouts::within(HANDOVER_TIMEOUT), call).await?.revision;
+        // Once that map is in force here, the PGs have been handed over (S6).
+        while !server.devices().is_empty() && server.confirmed_revision().0 < without {
+            tokio::time::sleep(CONFIRM_POLL).await;
+        }
+        Ok::<_, pflex_common::mdm::MdmError>(())
+    };
+    match tokio::time::timeout(HANDOVER_TIMEOUT, left).await {
+        Ok(Ok(())) => info!(sds = %server.name, "handed the placement groups over to other servers"),
+        Ok(Err(error)) => info!(sds = %server.name, %error, "stopping without a handover: cannot notify the MDM"),
+        Err(_elapsed) => info!(sds = %server.name, "stopping before the handover to other servers has finished"),
+    }
+}
+
+/// Reasons for ending a run, besides `shutdown` and `Server::restored`.
+struct StopReasons {
+    /// The devices must be reopened.
+    reopen_reason: Option<ExitReason>,
+    /// Another process has registered as this server.
+    superseded: Option<String>,
+}
+
+impl StopReasons {
+    /// Closes the devices, and then everything else.
+    async fn shut_down(
+        self,
+        server: &Server,
+        shutdown: &Shutdown,
+        mut tasks: JoinSet<()>,
+        planes: [grpc_ports::GrpcPort; 2],
+    ) -> Result<ExitReason, SdsError> {
+        let Self { reopen_reason, superseded } = self;
+        // Stop the data threads before closing the listeners, because a refused connection counts as proof of death
+        // (S8).
+        let reopens = (reopen_reason.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
+        let stopping = async {
+            let devices = server.devices();
+            for device in devices.iter() {
+                device.stop().await;
+            }
+            for device in devices.iter().filter(|_| reopens) {
+                device.join().await;
+            }
+        };
+        let ended = match superseded.is_some() || reopens {
+            false => {
+                stopping.await;
+                true
+            }
+            // A hung device must not keep a superseded process alive, nor keep the other devices closed.
+            true => tokio::time::timeout(CLOSE_TIMEOUT, stopping).await.is_ok(),
+        };
+        tasks.shutdown().await;
+        for plane in planes {
+            plane.close().await;
+        }
+        if let Some(why) = superseded {
+            return Err(SdsError::Superseded { name: server.name.clone(), why });
+        }
+        let again = reopen_reason.or_else(|| server.restored.is_cancelled().then_some(ExitReason::Restored));
+        if let Some(again) = again.filter(|_| !shutdown.is_cancelled()) {
+            return if ended { Ok(again) } else { Err(SdsError::DeviceHung { name: server.name.clone() }) };
+        }
+        info!(sds = %server.name, "SDS stopped");
+        Ok(ExitReason::Stopped)
+    }
+}

@@ -1,0 +1,238 @@
+//! Handles the data threads' reports: configuration proposals for the MDM, token usage, refused tokens and unknown
+//! signing keys.
+
+pub(super) mod pg_proposal_queue;
+pub(super) mod rejected_tokens;
+
+use std::{sync::Arc, time::Duration};
+
+use pflex_common::mdm::{CallTimeouts, MdmError};
+use pflex_proto::{
+    ids::DeviceId,
+    pb::{
+        AckTokensRequest, PgProposal, PgProposalResult, ReconfigureReply, ReconfigureRequest, TokenUse,
+        placement_client::PlacementClient, tokens_client::TokensClient,
+    },
+    pg::PgConfig,
+    status::Reason,
+};
+use tokio::{sync::mpsc, task::JoinHandle};
+use tracing::{info, warn};
+
+use super::{Server, heartbeat};
+use crate::{
+    replication::{Proposal, ProposalReason},
+    worker::{Command, Report},
+};
+use pg_proposal_queue::{ProposalQueue, ProposalRequest};
+
+/// Maximum number of reports processed at once. The proposals among them go to the MDM in one call.
+const BATCH: usize = 1024;
+/// Timeout for one exactly-once request. Proposals are retried until decided, however long the MDM is unavailable.
+const PROPOSAL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(3600));
+/// A server's joins are batched for this long after the first (S25): after an outage there are thousands, and each Raft
+/// command reaches every map watcher. Any other proposal may be blocking IO, so it is sent at once, with the queued
+/// joins.
+const JOIN_WINDOW: Duration = Duration::from_millis(200);
+/// Initial delay between attempts. It doubles, so that a server that the MDM keeps refusing does not flood the log.
+const MIN_PROPOSAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_PROPOSAL_BACKOFF: Duration = Duration::from_secs(5);
+/// Minimum interval between key fetches, so that forged key ids cannot make this server flood the MDM. A client whose
+/// token has a key newer than the last fetch retries.
+const MIN_KEY_FETCH_INTERVAL: Duration = Duration::from_millis(250);
+/// Tokens per ACK, a quarter of what a command may carry. In per-io mode every operation has its own token.
+const ACK_BATCH: usize = 4096;
+/// Timeout for an ACK. Usage records are dropped rather than delivered late.
+const ACK_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
+
+/// Processes reports until all data threads have ended.
+pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>) {
+    let mut batch = Vec::new();
+    let mut acking: Option<JoinHandle<()>> = None;
+    let mut asking: Option<JoinHandle<()>> = None;
+    let (proposals, queue) = mpsc::channel(BATCH);
+    let proposing = tokio::spawn(propose_all(Arc::clone(&server), queue));
+    let (bad_tokens, queue) = mpsc::channel(rejected_tokens::QUEUE_CAPACITY);
+    tokio::spawn(rejected_tokens::run(Arc::clone(&server), queue));
+    while reports.recv_many(&mut batch, BATCH).await > 0 {
+        let mut uses = Vec::new();
+        let mut unknown_key = false;
+        for report in batch.drain(..) {
+            match report {
+                Report::Propose { device, proposal } => {
+                    drop(proposals.send(ProposalRequest::Submit(device, proposal)).await)
+                }
+                Report::JoinerDisconnected { device, joiner } => {
+                    drop(proposals.send(ProposalRequest::Withdraw(device, joiner)).await);
+                }
+                Report::UnknownKey => unknown_key = true,
+                Report::TokenUses(more) => uses.extend(more),
+                // Never block on these counts: proposals, which IO waits for, pass through the same loop.
+                Report::BadTokens(more) => {
+                    if bad_tokens.try_send(more).is_err() {
+                        warn!("cannot report refused tokens to the MDM: the report queue is full");
+                    }
+                }
+            }
+        }
+        if unknown_key && asking.as_ref().is_none_or(JoinHandle::is_finished) {
+            let server = Arc::clone(&server);
+            asking = Some(tokio::spawn(async move {
+                heartbeat::fetch_keys(&server).await;
+                tokio::time::sleep(MIN_KEY_FETCH_INTERVAL).await;
+            }));
+        }
+        // Only one ACK is in flight at a time. Usage that arrives meanwhile is dropped rather than queued.
+        if !uses.is_empty() && acking.as_ref().is_none_or(JoinHandle::is_finished) {
+            acking = Some(tokio::spawn(ack(Arc::clone(&server), uses)));
+        }
+    }
+    drop(proposals);
+    drop(proposing.await);
+}
+
+async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
+    for uses in uses.chunks(ACK_BATCH) {
+        let call = |connection, id| {
+            let request = AckTokensRequest { request: Some(id), sds_id: server.id.0, uses: uses.to_vec() };
+            async move { TokensClient::new(connection).ack(request).await }
+        };
+        if let Err(error) = server.client.write(ACK_TIMEOUT, call).await {
+            // Drop the remaining batches, which would time out too. Later usage goes into the next ACK.
+            return warn!(%error, "cannot report token usage to the MDM");
+        }
+    }
+}
+
+async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequest>) {
+    let mut proposals = ProposalQueue::default();
+    let mut batch = Vec::new();
+    let mut pause = MIN_PROPOSAL_BACKOFF;
+    let mut window = None;
+    loop {
+        if proposals.is_empty() && batch.is_empty() && queue.recv_many(&mut batch, BATCH).await == 0 {
+            return;
+        }
+        while let Ok(more) = queue.try_recv() {
+            batch.push(more);
+        }
+        for asked in batch.drain(..) {
+            let (ProposalRequest::Submit(device, _) | ProposalRequest::Withdraw(device, _)) = asked;
+            for (pg, expected_epoch) in proposals.handle(asked) {
+                send_command(&server, device, Command::ProposalRejected { pg, expected_epoch });
+            }
+        }
+        if proposals.is_empty() {
+            window = None;
+            continue;
+        }
+        if proposals.has_only_joins() {
+            let end = *window.get_or_insert_with(|| tokio::time::Instant::now() + JOIN_WINDOW);
+            let more = tokio::time::timeout_at(end, queue.recv_many(&mut batch, BATCH)).await;
+            if more.is_ok_and(|taken| taken > 0) {
+                continue;
+            }
+        }
+        window = None;
+        let asked = proposals.mark_sent();
+        match propose(&server, &asked).await {
+            Ok(reply) => {
+                pause = MIN_PROPOSAL_BACKOFF;
+                proposals.clear();
+                for ((device, proposal), result) in asked.iter().zip(reply.results) {
+                    deliver_decision(&server, *device, proposal, &result);
+                }
+            }
+            // The refusal came from a committed Raft command, so it is final: another process has replaced this one.
+            Err(error) if error.reason() == Some(Reason::StaleEpoch) => {
+                return server.takeover.declare(error.to_string());
+            }
+            Err(error) => {
+                warn!(%error, groups = asked.len(), "the MDM has not decided a PG configuration change yet; retrying");
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(MAX_PROPOSAL_BACKOFF);
+            }
+        }
+    }
+}
+
+/// Passes the MDM's decision on a proposal to the data thread.
+///
+/// A rejection is passed on only if the epoch is unchanged. Otherwise an earlier attempt of the same proposal may have
+/// advanced it, and the map's configuration decides (S3). An acceptance is passed on at once, as an activation (S11) or
+/// the new configuration, because the map may be seconds late on a bad network. Older MDMs do not return the
+/// configuration; then the map delivers it.
+fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgProposalResult) {
+    let (pg, expected_epoch) = (proposal.pg, proposal.expected_epoch);
+    if result.accepted {
+        match proposal.reason {
+            ProposalReason::Activation => {
+                send_command(server, device, Command::Activated { pg, epoch: expected_epoch })
+            }
+            // The joiner must answer in the new epoch, and learns of it only from the map. Until then the old epoch
+            // continues.
+            ProposalReason::JoinerSynced(_) => {}
+            ProposalReason::SecondaryTimedOut(_)
+            | ProposalReason::SecondaryCannotApply(_)
+            | ProposalReason::PrimaryCannotApply(_)
+            | ProposalReason::HasNewerWrites(_)
+            | ProposalReason::LostWrites(_) => {
+                if let Some(Ok(config)) = result.made.as_ref().map(PgConfig::try_from) {
+                    send_command(server, device, Command::Reconfigured { proposed_in: expected_epoch, config });
+                }
+            }
+        }
+        return;
+    }
+    info!(pg = %proposal.pg, epoch = %proposal.expected_epoch, why = result.why, "the MDM refused a PG change");
+    let epoch = result.current.as_ref().map(|current| current.epoch);
+    if epoch != Some(proposal.expected_epoch.0) {
+        return;
+    }
+    send_command(server, device, Command::ProposalRejected { pg, expected_epoch });
+}
+
+/// Sends a command to a device from a separate task, so that a hung device cannot delay the proposals of others.
+fn send_command(server: &Server, device: DeviceId, command: Command) {
+    if let Some(handle) = server.devices().iter().find(|handle| handle.own.device == device).cloned() {
+        tokio::spawn(async move { handle.send(command).await });
+    }
+}
+
+async fn propose(server: &Server, asked: &[(DeviceId, Proposal)]) -> Result<ReconfigureReply, MdmError> {
+    let call = |connection, id| {
+        let request = ReconfigureRequest {
+            request: Some(id),
+            sds_id: server.id.0,
+            process_id: server.process.as_bytes().to_vec(),
+            proposals: asked.iter().map(|(device, proposal)| to_proto(*device, proposal)).collect(),
+        };
+        async move { PlacementClient::new(connection).reconfigure(request).await }
+    };
+    server.client.write(PROPOSAL_TIMEOUT, call).await
+}
+
+/// Builds the protobuf form of a proposal. The proposer stays primary, unless it proposes its own removal or another
+/// primary.
+fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
+    let stays = proposal.in_sync.iter().find(|member| member.device == device);
+    let primary = stays.or(proposal.in_sync.first()).map_or(0, |member| member.device.0);
+    let (primary, lost_writes, unheard) = match proposal.reason {
+        ProposalReason::HasNewerWrites(member) => (member.device.0, 0, 0),
+        ProposalReason::LostWrites(member) => (primary, member.device.0, 0),
+        ProposalReason::SecondaryTimedOut(backup) => (primary, 0, backup.device.0),
+        ProposalReason::SecondaryCannotApply(_)
+        | ProposalReason::JoinerSynced(_)
+        | ProposalReason::PrimaryCannotApply(_)
+        | ProposalReason::Activation => (primary, 0, 0),
+    };
+    PgProposal {
+        pg: Some(proposal.pg.into()),
+        expected_epoch: proposal.expected_epoch.0,
+        in_sync: proposal.in_sync.iter().copied().map(Into::into).collect(),
+        primary_device_id: primary,
+        activate: proposal.reason == ProposalReason::Activation,
+        lost_writes_device_id: lost_writes,
+        unheard_device_id: unheard,
+    }
+}

@@ -1,0 +1,120 @@
+//! The PG configuration changes of all of a server's devices that are waiting to be sent to the MDM.
+//!
+//! Pure. For each PG only the last proposal for the newest epoch is kept. A proposal that was never sent can be
+//! withdrawn, because it cannot commit. So if a joiner disconnects before its join is sent, the join is withdrawn at
+//! once and writes do not wait for it (S3: a joiner counts from the proposal until the outcome is known). A proposal
+//! that was sent but not answered may have committed, and only the MDM can resolve it.
+
+use std::collections::HashMap;
+
+use pflex_proto::ids::{DeviceId, Epoch, Member, PgId};
+
+use crate::replication::{Proposal, ProposalReason};
+
+/// A request from a data thread.
+#[derive(Debug)]
+pub(crate) enum ProposalRequest {
+    /// Queues a proposal.
+    Submit(DeviceId, Proposal),
+    /// Withdraws the unsent proposals that would add this joiner to an in-sync set.
+    Withdraw(DeviceId, Member),
+}
+
+#[derive(Debug)]
+struct QueuedProposal {
+    device: DeviceId,
+    proposal: Proposal,
+    sent: bool,
+}
+
+/// The undecided proposal of each PG.
+#[derive(Debug, Default)]
+pub(crate) struct ProposalQueue(HashMap<PgId, QueuedProposal>);
+
+impl ProposalQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Handles a request. Returns the PG and expected epoch of each proposal that it withdrew.
+    pub(crate) fn handle(&mut self, asked: ProposalRequest) -> Vec<(PgId, Epoch)> {
+        match asked {
+            ProposalRequest::Submit(device, proposal) => {
+                let is_newer = |known: &QueuedProposal| known.proposal.expected_epoch <= proposal.expected_epoch;
+                if self.0.get(&proposal.pg).is_none_or(is_newer) {
+                    self.0.insert(proposal.pg, QueuedProposal { device, proposal, sent: false });
+                }
+                Vec::new()
+            }
+            ProposalRequest::Withdraw(device, joiner) => {
+                let reason = ProposalReason::JoinerSynced(joiner);
+                let gone = |waiting: &QueuedProposal| {
+                    !waiting.sent && (waiting.device, waiting.proposal.reason) == (device, reason)
+                };
+                let gone = self.0.extract_if(|_, waiting| gone(waiting));
+                gone.map(|(pg, waiting)| (pg, waiting.proposal.expected_epoch)).collect()
+            }
+        }
+    }
+
+    /// Returns whether all queued proposals are joins.
+    pub(crate) fn has_only_joins(&self) -> bool {
+        self.0.values().all(|waiting| matches!(waiting.proposal.reason, ProposalReason::JoinerSynced(_)))
+    }
+
+    /// Marks all proposals as sent and returns them.
+    pub(crate) fn mark_sent(&mut self) -> Vec<(DeviceId, Proposal)> {
+        self.0.values_mut().for_each(|waiting| waiting.sent = true);
+        self.0.values().map(|waiting| (waiting.device, waiting.proposal.clone())).collect()
+    }
+
+    /// Removes all proposals, once the MDM has decided them.
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::ids::{Incarnation, PgIndex, PoolId, SdsId};
+
+    use super::*;
+
+    fn pg(index: u32) -> PgId {
+        PgId { pool: PoolId(1), index: PgIndex(index) }
+    }
+
+    fn member(device: u32) -> Member {
+        Member { device: DeviceId(device), sds: SdsId(device), incarnation: Incarnation(1) }
+    }
+
+    fn proposal(group: u32, epoch: u64, reason: ProposalReason) -> ProposalRequest {
+        let proposal = Proposal { pg: pg(group), expected_epoch: Epoch(epoch), in_sync: Vec::new(), reason };
+        ProposalRequest::Submit(DeviceId(1), proposal)
+    }
+
+    #[test]
+    fn a_join_can_be_withdrawn_only_before_it_is_sent() {
+        let join = |group, of| proposal(group, 5, ProposalReason::JoinerSynced(member(of)));
+        let mut proposals = ProposalQueue::default();
+        for asked in [join(1, 2), join(2, 3), join(3, 2), proposal(4, 5, ProposalReason::SecondaryTimedOut(member(2)))]
+        {
+            assert_eq!(proposals.handle(asked), []);
+        }
+        assert!(!proposals.has_only_joins());
+        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(9), member(2))), [], "others' are others'");
+        let mut gone = proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(2)));
+        gone.sort();
+        assert_eq!(gone, [(pg(1), Epoch(5)), (pg(3), Epoch(5))]);
+        assert_eq!(proposals.mark_sent().len(), 2);
+        // No answer came.
+        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))), [], "it may have committed");
+        assert_eq!(proposals.mark_sent().len(), 2, "and is put again");
+        // The same PG's next proposal has not been sent, so it can be withdrawn.
+        assert_eq!(proposals.handle(proposal(2, 6, ProposalReason::JoinerSynced(member(3)))), []);
+        assert_eq!(proposals.handle(proposal(2, 5, ProposalReason::Activation)), []);
+        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))), [(pg(2), Epoch(6))]);
+        proposals.clear();
+        assert!(proposals.is_empty() && proposals.has_only_joins());
+    }
+}

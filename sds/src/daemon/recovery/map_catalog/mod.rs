@@ -1,0 +1,167 @@
+//! The catalog: this server's durable copy of the cluster map, from which lost MDMs are rebuilt (S19).
+//!
+//! **Invariant:** a map that changes volumes, clients or the topology is in the catalog before any device sees it. Changes of
+//! liveness and of placement groups alone are not written, so that a failover never waits for this file.
+//!
+//! File `catalog` in the data directory: [`HEADER`], then records of a length (u32 LE), a CRC32C (u32 LE) and a message. The
+//! first message is a `pflex.v1.ClusterMap`, the others are `MapUpdate`s. Reading stops at the first damaged record, which
+//! leaves an older, consistent map.
+
+mod upload;
+
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use pflex_common::{
+    durable_file,
+    map::{self, ClusterMap, DeviceInfo, SdsInfo, Table, TableKey},
+};
+use pflex_proto::{
+    ids::{ClusterGeneration, Revision, SdsId},
+    pb,
+};
+use prost::Message as _;
+use tokio::sync::watch;
+
+pub(in crate::daemon) use self::upload::offer;
+
+/// Magic and format version.
+const HEADER: &[u8] = b"pflex catalog 1\n";
+/// The file is rewritten when its updates outgrow both the full map and this.
+const MIN_UPDATE_BYTES: usize = 1 << 20;
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join("catalog")
+}
+
+/// Returns the newest map in the file; `None` if there is no file.
+fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
+    let Some(content) = durable_file::read_if_exists(path).map_err(io::Error::other)? else { return Ok(None) };
+    let damaged =
+        || io::Error::new(io::ErrorKind::InvalidData, "the catalog is damaged or was written by a newer release");
+    let mut rest = content.strip_prefix(HEADER).ok_or_else(damaged)?;
+    let mut records = std::iter::from_fn(|| next_record(&mut rest));
+    let full = pb::ClusterMap::decode(records.next().ok_or_else(damaged)?)?;
+    let mut map = ClusterMap::from_full(full).map_err(io::Error::other)?;
+    for record in records {
+        map.apply(pb::MapUpdate::decode(record)?).map_err(io::Error::other)?;
+    }
+    Ok(Some(map))
+}
+
+/// Writes the catalog during one registration of the server.
+pub(crate) struct CatalogWriter {
+    path: PathBuf,
+    sds: SdsId,
+    /// The generation and revision of the registration. An older map comes from a lagging MDM.
+    registered: (ClusterGeneration, Revision),
+    /// `None` if the next write must replace the file.
+    open: Option<OpenCatalog>,
+}
+
+struct OpenCatalog {
+    file: File,
+    /// The map in the file.
+    map: Arc<ClusterMap>,
+    /// Bytes that may be appended before the file is rewritten.
+    budget: usize,
+}
+
+impl CatalogWriter {
+    pub(crate) fn new(data_dir: &Path, sds: SdsId, registered: (ClusterGeneration, Revision)) -> Self {
+        Self { path: path(data_dir), sds, registered, open: None }
+    }
+
+    /// Returns a watcher that yields each map after it is recorded. The task ends when `maps` closes.
+    pub(crate) fn spawn(mut self, mut maps: map::Watcher) -> map::Watcher {
+        let (sender, recorded) = watch::channel(None);
+        tokio::spawn(async move {
+            while maps.changed().await.is_ok() {
+                let Some(map) = maps.borrow_and_update().clone() else { continue };
+                if self.needs_write(&map) {
+                    let map = Arc::clone(&map);
+                    let writing = tokio::task::spawn_blocking(move || {
+                        // IO continues after a failure: the other servers have catalogs too, and the next map retries.
+                        if let Err(error) = self.record(map) {
+                            let (path, cause) = (self.path.display(), std::error::Error::source(&error));
+                            tracing::error!(%path, %error, cause, "cannot write the catalog; check its file system");
+                        }
+                        self
+                    });
+                    let Ok(recorder) = writing.await else { return };
+                    self = recorder;
+                }
+                sender.send_replace(Some(map));
+            }
+        });
+        recorded
+    }
+
+    fn needs_write(&self, map: &ClusterMap) -> bool {
+        let (generation, revision) = self.registered;
+        // During a recovery the map may still lack what only this file knows. Without a device in service, the data directory
+        // may be an empty mount point.
+        let is_current = map.generation == generation && map.revision >= revision && !map.recovering;
+        is_current
+            && self.open.as_ref().is_none_or(|open| differs(map, &open.map))
+            && map.devices.values().any(|device| device.sds == self.sds && device.alive)
+    }
+
+    fn record(&mut self, map: Arc<ClusterMap>) -> io::Result<()> {
+        // Updates cannot express a change of the unaccounted volume ids.
+        if let Some(mut open) = self.open.take().filter(|open| open.map.unaccounted == map.unaccounted) {
+            let update = encode_record(&map.update_since(&open.map));
+            if let Some(budget) = open.budget.checked_sub(update.len()) {
+                open.file.write_all(&update)?;
+                open.file.sync_data()?;
+                self.open = Some(OpenCatalog { map, budget, ..open });
+                return Ok(());
+            }
+        }
+        let content = [HEADER, &encode_record(&map.to_full())].concat();
+        durable_file::replace_private(&self.path, &content).map_err(io::Error::other)?;
+        let file = File::options().append(true).open(&self.path)?;
+        self.open = Some(OpenCatalog { file, map, budget: content.len().max(MIN_UPDATE_BYTES) });
+        Ok(())
+    }
+}
+
+/// Whether two maps differ in more than liveness, addresses and placement groups.
+fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
+    fn any<K: TableKey, V: Clone + PartialEq>(now: &Table<K, V>, before: &Table<K, V>) -> bool {
+        !now.changed_since(before).is_empty()
+    }
+    let server = |sds: &Arc<SdsInfo>| (sds.name.clone(), sds.domain, sds.fault_set);
+    let device = |device: &DeviceInfo| (device.sds, device.pool);
+    let (servers, devices) = (now.sds.changed_since(&before.sds), now.devices.changed_since(&before.devices));
+    any(&now.volumes, &before.volumes)
+        || any(&now.trees, &before.trees)
+        || any(&now.pools, &before.pools)
+        || any(&now.domains, &before.domains)
+        || any(&now.sdcs, &before.sdcs)
+        || now.pgs.len() != before.pgs.len()
+        || servers.iter().any(|id| now.sds.get(id).map(server) != before.sds.get(id).map(server))
+        || devices.iter().any(|id| now.devices.get(id).map(device) != before.devices.get(id).map(device))
+}
+
+fn encode_record(message: &impl prost::Message) -> Vec<u8> {
+    let bytes = message.encode_to_vec();
+    let length = u32::try_from(bytes.len()).expect("the largest map has less than 4 GiB");
+    [&length.to_le_bytes()[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()
+}
+
+fn next_record<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, after) = rest.split_first_chunk()?;
+    let (checksum, after) = after.split_first_chunk()?;
+    let (message, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    *rest = after;
+    // Zeros, which a power loss may leave, would pass as an empty record.
+    (!message.is_empty() && crc32c::crc32c(message) == u32::from_le_bytes(*checksum)).then_some(message)
+}
+
+#[cfg(test)]
+mod tests;

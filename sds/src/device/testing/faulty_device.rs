@@ -1,0 +1,115 @@
+//! Fault injection: wraps any device and lets a test choose which operation fails, and how.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::device::{Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind};
+
+/// The effect of an injected fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultEffect {
+    /// The operation is not done and reports an error.
+    Error,
+    /// The operation is done, and reports an error nevertheless.
+    ErrorAfterwards,
+    /// Reads return one flipped bit.
+    FlipBit,
+    /// The operation waits until [`FaultyDevice::release`].
+    Delay,
+}
+
+/// A fault: the `after`-th operation of `kind` from now (0 is the next) that touches `within`.
+#[derive(Clone, Debug)]
+pub struct Fault {
+    /// Which kind of operation.
+    pub kind: OpKind,
+    /// The number of matching operations to let through first.
+    pub after: u32,
+    /// The byte range that the operation must overlap; `None` matches any.
+    pub within: Option<std::ops::Range<u64>>,
+    /// The fault's effect.
+    pub effect: FaultEffect,
+}
+
+/// A device wrapper that injects faults on demand.
+pub struct FaultyDevice {
+    inner: Arc<dyn Device>,
+    faults: Mutex<Vec<Fault>>,
+    delayed: Mutex<Vec<(Op, Completion)>>,
+}
+
+impl FaultyDevice {
+    /// Wraps `inner`, initially without faults.
+    pub fn new(inner: Arc<dyn Device>) -> Arc<Self> {
+        Arc::new(Self { inner, faults: Mutex::default(), delayed: Mutex::default() })
+    }
+
+    /// Schedules a fault, which fires once.
+    pub fn inject(&self, fault: Fault) {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner).push(fault);
+    }
+
+    /// Submits the delayed operations.
+    pub fn release(&self) {
+        for (op, done) in std::mem::take(&mut *self.delayed.lock().unwrap_or_else(PoisonError::into_inner)) {
+            self.inner.submit(op, done);
+        }
+    }
+
+    fn next_fault(&self, op: &Op) -> Option<FaultEffect> {
+        let (offset, length) = op.extent();
+        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let matches = |fault: &Fault| {
+            fault.kind == op.kind()
+                && fault.within.as_ref().is_none_or(|range| offset < range.end && offset + length > range.start)
+        };
+        let index = faults.iter().position(matches)?;
+        if faults[index].after > 0 {
+            faults[index].after -= 1;
+            return None;
+        }
+        Some(faults.remove(index).effect)
+    }
+}
+
+impl Device for FaultyDevice {
+    fn capacity(&self) -> u64 {
+        self.inner.capacity()
+    }
+
+    /// Always true, so that the store issues allocations, which tests can then fail.
+    fn is_thin(&self) -> bool {
+        true
+    }
+
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        self.inner.disk_layout()
+    }
+
+    fn submit(&self, op: Op, done: Completion) {
+        let (kind, (offset, length)) = (op.kind(), op.extent());
+        let error =
+            DeviceError::Io { kind, offset, length, error: std::io::ErrorKind::Other, message: "injected".into() };
+        match self.next_fault(&op) {
+            None => self.inner.submit(op, done),
+            Some(FaultEffect::Error) => done(Err(error)),
+            Some(FaultEffect::ErrorAfterwards) => self.inner.submit(op, Box::new(move |_| done(Err(error)))),
+            Some(FaultEffect::FlipBit) => self.inner.submit(
+                op,
+                Box::new(move |outcome| {
+                    done(outcome.map(|result| match result {
+                        Done::Read(mut bytes) => {
+                            if let Some(byte) = bytes.first_mut() {
+                                *byte ^= 1;
+                            }
+                            Done::Read(bytes)
+                        }
+                        Done::Ok => Done::Ok,
+                    }));
+                }),
+            ),
+            Some(FaultEffect::Delay) => {
+                self.delayed.lock().unwrap_or_else(PoisonError::into_inner).push((op, done));
+            }
+        }
+    }
+}

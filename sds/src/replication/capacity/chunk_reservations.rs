@@ -1,0 +1,68 @@
+//! The primary's record of the space that secondaries have reserved for chunks not yet created (S4).
+//!
+//! A write that is rejected or cancelled after `Reserve` was sent would leak the reservation until the epoch ends. Each
+//! chunk is therefore tracked until a data write consumes the reservation, or until no write needs it and `Unreserve`
+//! is sent.
+
+use std::collections::BTreeMap;
+
+use pflex_proto::ids::{ChunkId, Member};
+
+use crate::replication::{
+    message::Body,
+    primary::Primary,
+    replica_state::{Cx, ReplicaState},
+    testing::injected_bugs::Bug,
+};
+
+/// The chunks with outstanding reservations.
+#[derive(Debug, Default)]
+pub(crate) struct ChunkReservations {
+    /// The secondaries whose reply is outstanding, once per request. `Unreserve` must wait for these replies, or it
+    /// would release a reservation that an in-flight reply reports as granted.
+    pending: BTreeMap<ChunkId, Vec<Member>>,
+}
+
+impl ChunkReservations {
+    pub(crate) fn on_request(&mut self, chunk: ChunkId, member: Member) {
+        self.pending.entry(chunk).or_default().push(member);
+    }
+
+    pub(crate) fn on_reply(&mut self, chunk: ChunkId, member: Member) {
+        if let Some(owing) = self.pending.get_mut(&chunk)
+            && let Some(place) = owing.iter().position(|owes| *owes == member)
+        {
+            owing.swap_remove(place);
+        }
+    }
+
+    /// Stops waiting for replies from a disconnected secondary.
+    pub(crate) fn disconnected(&mut self, member: Member) {
+        self.pending.values_mut().for_each(|owing| owing.retain(|owes| *owes != member));
+    }
+
+    /// Stops tracking `chunk`, whose reservation was consumed or released.
+    pub(crate) fn remove(&mut self, chunk: ChunkId) {
+        self.pending.remove(&chunk);
+    }
+}
+
+impl<D: Clone> Primary<D> {
+    /// Releases the reservations of unlocked chunks. Every unordered write waits in a chunk lock, so none needs them.
+    pub(crate) fn release_unused(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        // An `Unreserve` for a disconnected secondary would be lost and never resent.
+        let all_hear = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
+        if !all_hear || base.injected.is(Bug::KeepReservations) {
+            return;
+        }
+        let unused = |(chunk, owing): (&ChunkId, &Vec<Member>)| {
+            (owing.is_empty() && !self.locks.is_locked(*chunk)).then_some(*chunk)
+        };
+        for chunk in self.chunk_reservations.pending.iter().filter_map(unused).collect::<Vec<_>>() {
+            self.chunk_reservations.remove(chunk);
+            for secondary in &self.secondaries {
+                base.send(cx, secondary.member, Body::Unreserve { round: secondary.round, chunk });
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! PG split (S25): how one replica becomes two.
+//!
+//! The map announces the split together with a newer epoch for both PGs. The replica first leaves its role, as for any
+//! new epoch ([`Pg::pause`]). The driver then has the store partition its chunks. [`Pg::split_off`] creates the new
+//! PG's state machine, which inherits the configuration (so it waits for the same leases, S6), the watermark, the
+//! highest sequence (so none is reused, S4) and the operation records of its chunks. Both PGs then enter their new
+//! epoch, which begins with reconciliation as usual (S1).
+
+use std::sync::Arc;
+
+use pflex_proto::ids::{ChunkId, PgId};
+
+use super::{
+    capacity::block_reservations::ReservedBlocks,
+    effect::Effect,
+    persist_before_send::SendGate,
+    pg_replica::{Pg, Role, leave_role},
+    primary::Primary,
+    read_leases::{Leases, failover_wait::LeaseWaits},
+    replica_state::{Cx, ReplicaState},
+    testing::injected_bugs::Bug,
+    types::{CoreConfig, EffectTicket, Time},
+};
+
+impl<D: Clone> Pg<D> {
+    /// Leaves the current role. The replica orders, answers and stores nothing until the next configuration.
+    pub fn pause(&mut self, now: Time, leases: &Leases, out: &mut Vec<Effect<D>>) {
+        if self.base.injected.is(Bug::SplitKeepsRole) {
+            return;
+        }
+        let cx = &mut Cx { now, leases, out };
+        let role = std::mem::replace(&mut self.role, Role::Outside);
+        if let Some(window) = leave_role(role, &mut self.base, cx) {
+            Primary::abandon(window, &self.base, cx);
+        }
+        self.base.clear_gates();
+    }
+
+    /// Returns the state machine of PG `into`, which takes the chunks for which `goes` is true. All of this PG's store
+    /// effects must be durable.
+    pub fn split_off(&mut self, into: PgId, goes: impl Fn(ChunkId) -> bool) -> Self {
+        let base = &mut self.base;
+        let injected = |bug| base.injected.is(bug);
+        debug_assert!(matches!(self.role, Role::Outside) || injected(Bug::SplitKeepsRole), "paused");
+        let mut operations = base.operations.clone();
+        operations.retain_chunks(|chunk| goes(chunk) && !injected(Bug::SplitForgetsOperations));
+        let (mut last, mut floor, mut config) = (base.last, base.floor, base.config.clone());
+        if injected(Bug::SplitForgetsOrder) {
+            (last, floor) = (base.committed, base.committed);
+        }
+        if injected(Bug::SplitForgetsGrants) {
+            config = None;
+        }
+        let lease_waits =
+            if injected(Bug::SplitForgetsGrants) { LeaseWaits::new(Time(0)) } else { base.lease_waits.clone() };
+        base.operations.retain_chunks(|chunk| !goes(chunk));
+        let child = ReplicaState {
+            id: into,
+            own: base.own,
+            config: config.map(|config| CoreConfig { pg: into, ..config }),
+            connected: base.connected.clone(),
+            operations,
+            last,
+            committed: base.committed,
+            mark_volatility: base.mark_volatility,
+            floor,
+            issued: EffectTicket(0),
+            applied: EffectTicket(0),
+            durable: EffectTicket(0),
+            durable_gate: SendGate::default(),
+            applied_gate: SendGate::default(),
+            lease_waits,
+            failed: base.failed,
+            no_space: base.no_space,
+            caught_up: base.caught_up,
+            behind: base.behind,
+            jitter: base.jitter,
+            last_round: base.last_round,
+            trees: Arc::clone(&base.trees),
+            reserved_blocks: ReservedBlocks::default(),
+            max_divergence: base.max_divergence,
+            injected: base.injected,
+        };
+        Self { base: child, role: Role::Outside, early: None }
+    }
+
+    /// Takes over the early message buffered by a placeholder for this PG, because peers may have split sooner.
+    pub fn adopt_early_message(&mut self, earlier: Self) {
+        self.early = earlier.early;
+    }
+}

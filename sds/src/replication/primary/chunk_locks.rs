@@ -1,0 +1,224 @@
+//! Per-chunk locks ("holds") that make writes wait before they are ordered. A chunk is locked during its resync (S10),
+//! a read-modify-write (S15), a space reservation (S4), a block or scrub repair (S13), and while too many of its blocks
+//! are in flight across several layers (L9).
+//!
+//! A chunk has one lock at a time. Writes that arrive meanwhile queue behind it and are readmitted in order.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use pflex_proto::ids::{ChunkId, Member};
+
+use crate::replication::{
+    event::ClientWrite,
+    limits::MAX_QUEUED,
+    scrub::block_repair::RepairResult,
+    types::{Extent, RequestId, ReservationId, WriteKind},
+};
+
+/// Why a chunk is locked.
+#[derive(Debug)]
+pub(crate) enum LockReason<D> {
+    /// The chunk is being copied to a joiner.
+    Syncing,
+    /// This unaligned write's read-modify-write is in progress.
+    Merging(ClientWrite<D>),
+    /// This write would create the chunk, and these secondaries have not yet granted the space.
+    Reserving(ClientWrite<D>, Vec<Member>),
+    /// Ordering this write could make the replicas differ by too much (L9).
+    DivergenceLimit(ClientWrite<D>),
+    /// Unreadable blocks are being repaired, for this unaligned write if there is one.
+    Repairing(Option<ClientWrite<D>>),
+    /// Scrub is overwriting a secondary that differs.
+    ScrubFix,
+}
+
+/// The lock on one chunk.
+#[derive(Debug)]
+pub(crate) struct ChunkLock<D> {
+    pub(crate) reason: LockReason<D>,
+    pub(crate) waiting: VecDeque<ClientWrite<D>>,
+    /// The write that owns the lock was cancelled, and is rejected when the lock is released.
+    pub(crate) cancelled: bool,
+    /// The result of repairing the edge blocks of a read-modify-write.
+    pub(crate) repaired: RepairResult,
+}
+
+impl<D> ChunkLock<D> {
+    /// Returns the lock's owner, if it is a write, and all queued requests.
+    fn requests(self) -> impl Iterator<Item = RequestId> {
+        let first = match self.reason {
+            LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
+            LockReason::Merging(write)
+            | LockReason::Reserving(write, _)
+            | LockReason::DivergenceLimit(write)
+            | LockReason::Repairing(Some(write)) => Some(write.request),
+        };
+        first.into_iter().chain(self.waiting.into_iter().map(|write| write.request))
+    }
+}
+
+/// A primary's chunk locks.
+#[derive(Debug)]
+pub(crate) struct ChunkLocks<D> {
+    chunks: HashMap<ChunkId, ChunkLock<D>>,
+    merging: HashMap<RequestId, ChunkId>,
+    /// The chunks locked because of the L9 limit.
+    throttled: BTreeSet<ChunkId>,
+    queued: usize,
+}
+
+impl<D> Default for ChunkLocks<D> {
+    fn default() -> Self {
+        Self { chunks: HashMap::new(), merging: HashMap::new(), throttled: BTreeSet::new(), queued: 0 }
+    }
+}
+
+impl<D: Clone> ChunkLocks<D> {
+    pub(crate) fn is_locked(&self, chunk: ChunkId) -> bool {
+        self.chunks.contains_key(&chunk)
+    }
+
+    /// Locks a chunk, which must be unlocked.
+    pub(crate) fn lock(&mut self, chunk: ChunkId, reason: LockReason<D>) {
+        if let LockReason::Merging(write) = &reason {
+            self.merging.insert(write.request, chunk);
+        }
+        if let LockReason::DivergenceLimit(_) = &reason {
+            self.throttled.insert(chunk);
+        }
+        let before = self.chunks.insert(
+            chunk,
+            ChunkLock { reason, waiting: VecDeque::new(), cancelled: false, repaired: RepairResult::NotTried },
+        );
+        debug_assert!(before.is_none(), "a chunk has one lock at a time");
+    }
+
+    /// Queues a write behind its chunk's lock. Fails with the request id if the queue is full.
+    pub(crate) fn queue(&mut self, write: ClientWrite<D>) -> Result<(), RequestId> {
+        match self.chunks.get_mut(&write.chunk) {
+            Some(hold) if self.queued < MAX_QUEUED => {
+                self.queued += 1;
+                hold.waiting.push_back(write);
+                Ok(())
+            }
+            Some(_) | None => Err(write.request),
+        }
+    }
+
+    /// Cancels a write (S9, S20). Returns `true` if it was removed from a queue, so that the caller must reject it. A
+    /// write that owns a lock is rejected when the lock is released; a write not found here is unaffected.
+    pub(crate) fn cancel(&mut self, request: RequestId) -> bool {
+        for hold in self.chunks.values_mut() {
+            if let Some(place) = hold.waiting.iter().position(|write| write.request == request) {
+                hold.waiting.remove(place);
+                self.queued -= 1;
+                return true;
+            }
+            if let LockReason::Merging(write)
+            | LockReason::Reserving(write, _)
+            | LockReason::DivergenceLimit(write)
+            | LockReason::Repairing(Some(write)) = &hold.reason
+                && write.request == request
+            {
+                hold.cancelled = true;
+            }
+        }
+        false
+    }
+
+    pub(crate) fn get_mut(&mut self, chunk: ChunkId) -> Option<&mut ChunkLock<D>> {
+        self.chunks.get_mut(&chunk)
+    }
+
+    /// Returns the chunks whose reservation `member` has not answered, each with its `spare` flag.
+    pub(crate) fn reserving(&self, member: Member) -> Vec<(ChunkId, bool)> {
+        let missing = |(chunk, hold): (&ChunkId, &ChunkLock<D>)| match &hold.reason {
+            LockReason::Reserving(write, missing) if missing.contains(&member) => Some((*chunk, write.spare)),
+            _ => None,
+        };
+        let mut chunks: Vec<_> = self.chunks.iter().filter_map(missing).collect();
+        chunks.sort_unstable();
+        chunks
+    }
+
+    /// Returns the block reservations of the waiting writes.
+    pub(crate) fn block_reservations(&self) -> impl Iterator<Item = ReservationId> {
+        let of = |hold: &ChunkLock<D>| match &hold.reason {
+            LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
+            LockReason::Merging(write)
+            | LockReason::Reserving(write, _)
+            | LockReason::DivergenceLimit(write)
+            | LockReason::Repairing(Some(write)) => write.head.reservation,
+        };
+        self.chunks.values().flat_map(move |hold| {
+            of(hold).into_iter().chain(hold.waiting.iter().filter_map(|write| write.head.reservation))
+        })
+    }
+
+    /// Returns a chunk locked by the L9 limit whose write `bars` does not block any more.
+    pub(crate) fn next_unthrottled(&self, bars: impl Fn(&ClientWrite<D>) -> bool) -> Option<ChunkId> {
+        let goes_on = |chunk: &&ChunkId| match self.chunks.get(chunk).map(|hold| &hold.reason) {
+            Some(LockReason::DivergenceLimit(write)) => !bars(write),
+            _ => false,
+        };
+        self.throttled.iter().find(goes_on).copied()
+    }
+
+    /// Ends the read of a read-modify-write and returns its chunk.
+    pub(crate) fn merged(&mut self, request: RequestId) -> Option<ChunkId> {
+        self.merging.remove(&request)
+    }
+
+    /// Returns whether the chunk is locked for resync or repair, so that no write is about to be ordered on it.
+    pub(crate) fn is_quiesced(&self, chunk: ChunkId) -> bool {
+        let reason = self.chunks.get(&chunk).map(|hold| &hold.reason);
+        matches!(reason, Some(LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(_)))
+    }
+
+    pub(crate) fn is_locked_for_repair(&self, chunk: ChunkId) -> bool {
+        matches!(self.chunks.get(&chunk).map(|hold| &hold.reason), Some(LockReason::Repairing(_)))
+    }
+
+    /// Turns a failed read-modify-write into a repair and returns the extent to repair. At most once per write.
+    pub(crate) fn repair_for_merge(&mut self, chunk: ChunkId) -> Option<Extent> {
+        let hold =
+            self.chunks.get_mut(&chunk).filter(|hold| !hold.cancelled && hold.repaired == RepairResult::NotTried)?;
+        let LockReason::Merging(write) = &hold.reason else { return None };
+        let (write, extent) = (write.clone(), write.extent);
+        hold.reason = LockReason::Repairing(Some(write));
+        Some(extent)
+    }
+
+    /// Resumes a read-modify-write after its repair. Returns the write and its data.
+    pub(crate) fn resume_merge(
+        &mut self,
+        chunk: ChunkId,
+        done: impl FnOnce(Extent) -> RepairResult,
+    ) -> Option<(ClientWrite<D>, D)> {
+        let hold = self.chunks.get_mut(&chunk)?;
+        let LockReason::Repairing(Some(write)) = &hold.reason else { return None };
+        let WriteKind::Data(data) = &write.kind else { return None };
+        let (write, data) = (write.clone(), data.clone());
+        (hold.reason, hold.repaired) = (LockReason::Merging(write.clone()), done(write.extent));
+        self.merging.insert(write.request, chunk);
+        Some((write, data))
+    }
+
+    /// Unlocks a chunk. The caller must readmit the returned writes.
+    pub(crate) fn unlock(&mut self, chunk: ChunkId) -> Option<ChunkLock<D>> {
+        let hold = self.chunks.remove(&chunk)?;
+        self.throttled.remove(&chunk);
+        self.queued -= hold.waiting.len();
+        Some(hold)
+    }
+
+    /// Drops all locks at the end of the epoch. Returns their requests, sorted to keep simulations deterministic.
+    pub(crate) fn drain(&mut self) -> Vec<RequestId> {
+        self.queued = 0;
+        self.merging.clear();
+        self.throttled.clear();
+        let mut requests: Vec<_> = self.chunks.drain().flat_map(|(_, hold)| hold.requests()).collect();
+        requests.sort_unstable();
+        requests
+    }
+}

@@ -1,0 +1,115 @@
+//! The ordered writes of a primary that are not yet committed, in order.
+//!
+//! Invariant: their sequences have no gaps, so an entry is found by subtraction. A count per chunk lets most overlap
+//! checks skip scanning the window.
+
+use std::collections::{HashMap, VecDeque};
+
+use pflex_proto::ids::{ChunkId, LayerId, Sequence};
+
+use crate::replication::{
+    limits::MAX_IN_FLIGHT,
+    snapshot_layers::StackWrites,
+    types::{EffectTicket, Extent, OrderedWrite, RequestId},
+};
+
+/// An ordered, uncommitted write.
+#[derive(Debug)]
+pub(crate) struct InFlight<D> {
+    pub(crate) write: OrderedWrite<D>,
+    /// The write is durable on the primary once the store reports this ticket.
+    pub(crate) ticket: EffectTicket,
+    /// The original request and its resends.
+    pub(crate) waiting: Vec<RequestId>,
+    /// The reply waits until the write is durable on all replicas (S14).
+    pub(crate) fua: bool,
+}
+
+/// The primary's window of in-flight writes.
+#[derive(Debug)]
+pub(crate) struct WriteWindow<D> {
+    window: VecDeque<InFlight<D>>,
+    per_chunk: HashMap<ChunkId, StackWrites>,
+    /// Emptied waiter lists, so that a steady stream of writes allocates none.
+    spare: Vec<Vec<RequestId>>,
+}
+
+impl<D> Default for WriteWindow<D> {
+    fn default() -> Self {
+        Self { window: VecDeque::new(), per_chunk: HashMap::new(), spare: Vec::new() }
+    }
+}
+
+impl<D> WriteWindow<D> {
+    pub(crate) fn len(&self) -> usize {
+        self.window.len()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.window.len() >= MAX_IN_FLIGHT
+    }
+
+    pub(crate) fn push(&mut self, write: OrderedWrite<D>, ticket: EffectTicket, request: RequestId, fua: bool) {
+        debug_assert!(
+            self.window.back().is_none_or(|last| last.write.version.sequence.next() == write.version.sequence),
+            "S4: the order has no gaps"
+        );
+        self.per_chunk.entry(write.chunk).or_insert_with(|| StackWrites::new(write.layer)).add(&write);
+        let mut waiting = self.spare.pop().unwrap_or_default();
+        waiting.push(request);
+        self.window.push_back(InFlight { write, ticket, waiting, fua });
+    }
+
+    pub(crate) fn front(&self) -> Option<&InFlight<D>> {
+        self.window.front()
+    }
+
+    pub(crate) fn pop_front(&mut self) -> Option<InFlight<D>> {
+        let first = self.window.pop_front()?;
+        if let Some(there) = self.per_chunk.get_mut(&first.write.chunk) {
+            there.remove(&first.write);
+            if there.writes == 0 {
+                self.per_chunk.remove(&first.write.chunk);
+            }
+        }
+        Some(first)
+    }
+
+    /// Keeps a completed write's waiter list for reuse.
+    pub(crate) fn recycle(&mut self, mut waiting: Vec<RequestId>) {
+        if self.spare.len() < MAX_IN_FLIGHT {
+            waiting.clear();
+            self.spare.push(waiting);
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut InFlight<D>> {
+        let first = self.window.front()?.write.version.sequence;
+        self.window.get_mut(usize::try_from(sequence.0.checked_sub(first.0)?).ok()?)
+    }
+
+    /// Returns the entries after `sequence`, in order.
+    pub(crate) fn after(&self, sequence: Sequence) -> impl Iterator<Item = &InFlight<D>> {
+        self.window.iter().skip_while(move |entry| entry.write.version.sequence <= sequence)
+    }
+
+    /// Returns whether `chunk` has an uncommitted write.
+    pub(crate) fn has_write_to(&self, chunk: ChunkId) -> bool {
+        self.per_chunk.contains_key(&chunk)
+    }
+
+    pub(crate) fn stack_writes(&self, chunk: ChunkId) -> Option<StackWrites> {
+        self.per_chunk.get(&chunk).copied()
+    }
+
+    /// Returns the last uncommitted write that overlaps `extent` in any layer: it may have gone to the layer below just
+    /// before a snapshot (S5, L8). `only` restricts the search to one layer, for an injected bug.
+    pub(crate) fn last_overlapping(&self, chunk: ChunkId, extent: Extent, only: Option<LayerId>) -> Option<Sequence> {
+        self.per_chunk.get(&chunk)?;
+        let overlapping = |entry: &&InFlight<D>| {
+            let OrderedWrite { chunk: of, extent: there, layer, .. } = &entry.write;
+            *of == chunk && there.overlaps(extent) && only.is_none_or(|only| only == *layer)
+        };
+        self.window.iter().rev().find(overlapping).map(|entry| entry.write.version.sequence)
+    }
+}

@@ -1,0 +1,508 @@
+//! The primary role: orders, replicates, commits and acknowledges writes, and serves reads.
+//!
+//! This file has the epoch's lifecycle and handles the other replicas' messages. `ordering` is the write path, `reads`
+//! the read path, `reconcile` opens the epoch, `join` resyncs a joiner, `holds` locks chunks, and `membership` proposes
+//! configuration changes.
+
+pub(super) mod chunk_locks;
+pub(super) mod in_flight_writes;
+pub(super) mod membership_changes;
+pub(super) mod read_path;
+pub(super) mod reconcile_replicas;
+pub(super) mod write_path;
+pub(super) mod write_stream;
+pub(super) mod writeback_durability;
+
+use pflex_proto::ids::{ChunkId, Member};
+
+use super::{
+    capacity::{block_reservations::BlockReservations, chunk_reservations::ChunkReservations},
+    effect::Effect,
+    message::Body,
+    rebuild::resync_source::Resync,
+    replica_state::{Cx, ReplicaState},
+    scrub::{
+        Scrub,
+        block_repair::{RepairSource, Repairs, Requester},
+    },
+    testing::injected_bugs::Bug,
+    types::{ChunkDelta, ChunkEntry, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, Time},
+};
+use chunk_locks::ChunkLocks;
+use in_flight_writes::WriteWindow;
+use membership_changes::Membership;
+use read_path::Reads;
+use reconcile_replicas::Reconcile;
+use write_path::{reply_written, resend};
+use write_stream::WriteStream;
+use writeback_durability::Durability;
+
+/// The state of a primary in one epoch.
+#[derive(Debug)]
+pub(super) struct Primary<D> {
+    pub(super) phase: Phase,
+    /// The secondaries; empty until reconciliation ends.
+    pub(super) secondaries: Vec<WriteStream>,
+    pub(super) resync: Option<Resync>,
+    pub(super) membership: Membership,
+    pub(super) window: WriteWindow<D>,
+    /// Writeback pools: writes that are not yet durable everywhere, and the requests waiting for them (S14).
+    pub(super) durability: Durability,
+    pub(super) reads: Reads<D>,
+    pub(super) locks: ChunkLocks<D>,
+    pub(super) repairs: Repairs,
+    pub(super) chunk_reservations: ChunkReservations,
+    pub(super) block_reservations: BlockReservations<D>,
+    pub(super) scrub: Option<Scrub>,
+}
+
+/// The primary's phase within its epoch.
+#[derive(Debug)]
+pub(super) enum Phase {
+    /// Reconciling and waiting for old leases; requests are rejected (S1, S6).
+    Opening(Reconcile),
+    /// Requests are answered.
+    Serving,
+}
+
+impl<D: Clone> Primary<D> {
+    /// Starts a new epoch. `window` has the writes that this replica ordered as primary of the previous epoch. They are
+    /// in its own store, so reconciliation commits them (S1).
+    pub(super) fn open(
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        joiners: Vec<Member>,
+        window: WriteWindow<D>,
+    ) -> Self {
+        let own = base.own;
+        let others: Vec<Member> = base.config.iter().flat_map(|config| &config.in_sync).copied().collect();
+        let others: Vec<Member> = others.into_iter().filter(|member| !base.is_same(*member, own)).collect();
+        if !others.is_empty() {
+            cx.emit(Effect::RenewLeases);
+        }
+        let reconcile = Reconcile::start(base, cx, &others);
+        Self {
+            phase: Phase::Opening(reconcile),
+            secondaries: Vec::new(),
+            resync: None,
+            membership: Membership::new(joiners),
+            window,
+            durability: Durability::default(),
+            reads: Reads::default(),
+            locks: ChunkLocks::default(),
+            repairs: Repairs::default(),
+            chunk_reservations: ChunkReservations::default(),
+            block_reservations: BlockReservations::default(),
+            scrub: None,
+        }
+    }
+
+    /// Ends the epoch. Returns the in-flight writes, which carry over if this replica stays primary.
+    pub(super) fn close(mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) -> WriteWindow<D> {
+        self.abort_scrub(cx);
+        let refusal = PgRejection::WrongEpoch { epoch: base.epoch() };
+        for request in self.reads.drain() {
+            cx.refuse(request, refusal);
+        }
+        for request in self.locks.drain().into_iter().chain(self.block_reservations.drain()) {
+            cx.refuse(request, refusal);
+        }
+        self.fail_flushes(base, cx, refusal);
+        self.window
+    }
+
+    /// Fails a former primary's in-flight writes with `OutcomeUnknown`: the next primary may or may not have them.
+    pub(super) fn abandon(mut window: WriteWindow<D>, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        while let Some(entry) = window.pop_front() {
+            for request in entry.waiting {
+                cx.refuse(request, PgRejection::OutcomeUnknown { epoch: base.epoch() });
+            }
+        }
+    }
+
+    pub(super) fn not_ready(&self, base: &ReplicaState<D>) -> Option<PgRejection> {
+        let epoch = base.epoch();
+        match &self.phase {
+            _ if base.failed => Some(PgRejection::ReplicaFailed),
+            Phase::Opening(_) => Some(PgRejection::Opening { epoch }),
+            Phase::Serving => None,
+        }
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        matches!(self.phase, Phase::Serving)
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.window.len()
+    }
+
+    pub(super) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, from: Member, body: Body<D>) {
+        // After a store failure, in-memory state is ahead of the store and must not reach another replica.
+        if base.failed {
+            return;
+        }
+        if let Phase::Opening(reconcile) = &mut self.phase {
+            if matches!(body, Body::CannotApply) {
+                return self.membership.cannot_apply(base, cx, from);
+            }
+            reconcile.on_message(base, cx, from, &body);
+            self.exclude_stale(base, cx);
+            return self.try_serve(base, cx);
+        }
+        let secondary = self.secondaries.iter_mut().find(|secondary| base.is_same(secondary.member, from));
+        match (body, secondary) {
+            (Body::WriteAck { round, through }, Some(secondary)) if round == secondary.round => {
+                secondary.acknowledge(cx.now, through);
+                self.advance(base, cx);
+            }
+            (Body::Durable { round, through }, Some(secondary)) if round == secondary.round => {
+                secondary.made_durable(cx.now, through);
+                self.advance(base, cx);
+            }
+            (Body::Gap { round, after }, Some(secondary))
+                if round == secondary.round && after >= secondary.acknowledged() =>
+            {
+                resend(base, cx, secondary, &self.window, after);
+            }
+            (Body::CannotApply, Some(_)) => self.membership.cannot_apply(base, cx, from),
+            (Body::Reserved { round, chunk, granted }, Some(secondary)) if round == secondary.round => {
+                secondary.on_reply(cx.now);
+                self.chunk_reservations.on_reply(chunk, secondary.member);
+                self.on_reserved(base, cx, from, chunk, granted);
+            }
+            (Body::BlocksReserved { round, reservation, granted }, Some(secondary)) if round == secondary.round => {
+                secondary.on_reply(cx.now);
+                self.on_blocks_reserved(base, cx, from, reservation, granted);
+            }
+            (Body::Blocks { round, chunk, live_layer, extent, version, data }, Some(secondary))
+                if round == secondary.round =>
+            {
+                self.on_blocks(base, cx, from, (chunk, live_layer.layer, extent), version, data);
+            }
+            (Body::Verified { round, scrub, chunk, verified }, Some(secondary)) if round == secondary.round => {
+                self.on_verified(base, cx, Some(from), (scrub, chunk), verified);
+            }
+            (Body::Sums { round, chunk, sums }, Some(secondary)) if round == secondary.round => {
+                self.on_scrub_sums(base, cx, from, chunk, sums);
+            }
+            (Body::Fixed { round, chunk }, Some(secondary)) if round == secondary.round => {
+                self.on_scrub_fixed(base, cx, from, chunk);
+            }
+            (body, None) => self.on_joiner_message(base, cx, from, &body),
+            _ => {}
+        }
+    }
+
+    fn on_joiner_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, from: Member, body: &Body<D>) {
+        let Some(resync) = self.resync.as_mut().filter(|resync| base.is_same(resync.member(), from)) else { return };
+        let device = from.device;
+        match body {
+            Body::CannotApply => return self.drop_joiner(base, cx, Some(ResyncStall::CannotApply { device })),
+            Body::NoSpace => return self.drop_joiner(base, cx, Some(ResyncStall::NoSpace { device })),
+            Body::Gap { round, .. } if *round == resync.stream.round => return self.drop_joiner(base, cx, None),
+            _ => {}
+        }
+        if let Some(synced) = resync.on_message(base, cx, &mut self.locks, body) {
+            self.unlock(base, cx, synced, false);
+        }
+        self.propose_ready_joiner(base, cx);
+        self.advance(base, cx);
+    }
+
+    pub(super) fn propose_ready_joiner(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let Some(resync) = self.resync.as_ref().filter(|resync| resync.is_ready()) {
+            self.membership.joiner_synced(base, cx, resync.member());
+        }
+    }
+
+    /// Aborts the resync without an epoch change and releases the writes waiting for it (S10). Does nothing once the
+    /// joiner has been proposed, because it then counts until the outcome is known (S3).
+    pub(super) fn drop_joiner(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, stall: Option<ResyncStall>) {
+        let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
+        if proposed && !base.injected.is(Bug::JoinerNotAwaited) || base.injected.is(Bug::KeepSilentJoiner) {
+            return;
+        }
+        let Some(resync) = self.resync.take() else { return };
+        self.membership.joiner_dropped(cx.now, resync.member(), stall, base.jitter);
+        for chunk in resync.locked_chunks() {
+            self.unlock(base, cx, chunk, false);
+        }
+        self.advance(base, cx);
+    }
+
+    pub(super) fn on_listed(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        entries: &[ChunkEntry],
+    ) {
+        match &mut self.phase {
+            _ if base.failed => {}
+            Phase::Opening(reconcile) => {
+                if reconcile.on_listed(base, cx, round, entries) {
+                    self.try_serve(base, cx);
+                } else {
+                    self.fail(base, cx);
+                }
+            }
+            Phase::Serving => {
+                if let Some(resync) = &mut self.resync {
+                    resync.on_listed(base, cx, &mut self.locks, round, entries);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_delta(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        chunk: ChunkId,
+        image: Option<ChunkDelta<D>>,
+    ) {
+        if !base.failed && self.on_scrub_delta(base, cx, (round, chunk), image.as_ref()) {
+            return;
+        }
+        match (&mut self.phase, image) {
+            _ if base.failed => {}
+            (Phase::Opening(reconcile), Some(image)) => reconcile.on_delta(base, cx, round, chunk, image),
+            (Phase::Serving, Some(image)) => {
+                if let Some(resync) = &mut self.resync {
+                    resync.on_delta(base, cx, round, chunk, image);
+                }
+            }
+            // A primary cannot reconcile a chunk that it cannot read, so another replica should take over.
+            (Phase::Opening(_), None) => self.fail(base, cx),
+            // Try to repair the chunk from a secondary. Failing that, defer it and continue with the other chunks.
+            (Phase::Serving, None) => {
+                if self.resync.as_mut().is_some_and(|resync| resync.may_repair(round, chunk)) {
+                    match self.repair_source(base) {
+                        RepairSource::Available => {
+                            self.repair(base, cx, chunk, Extent::CHUNK, Requester::Joiner(round));
+                            return;
+                        }
+                        RepairSource::Unreachable => {}
+                        RepairSource::Nowhere => cx.emit(Effect::Unreadable { chunk, extent: Extent::CHUNK }),
+                    }
+                }
+                let held = &mut self.locks;
+                if self.resync.as_mut().is_some_and(|resync| resync.defer_unreadable(base, cx, held, round, chunk)) {
+                    self.unlock(base, cx, chunk, false);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_durable(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if base.failed {
+            return;
+        }
+        if let Phase::Opening(reconcile) = &mut self.phase {
+            reconcile.list_own(base, cx);
+        }
+        if let Some(resync) = &mut self.resync {
+            resync.on_durable(base, cx);
+        }
+        self.try_serve(base, cx);
+        self.advance(base, cx);
+    }
+
+    /// Stops serving and steps down, because this replica cannot apply an ordered write (S4).
+    pub(super) fn fail(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        base.failed = true;
+        let window = std::mem::take(&mut self.window);
+        Self::abandon(window, base, cx);
+        for request in self.reads.drain() {
+            cx.refuse(request, PgRejection::ReplicaFailed);
+        }
+        for request in self.locks.drain().into_iter().chain(self.block_reservations.drain()) {
+            cx.refuse(request, PgRejection::ReplicaFailed);
+        }
+        self.fail_flushes(base, cx, PgRejection::ReplicaFailed);
+        self.abort_scrub(cx);
+        self.repairs.clear();
+        self.drop_joiner(base, cx, None);
+        self.membership.step_down(base, cx);
+    }
+
+    /// Starts serving once all replicas are equal (S1), all local changes are durable, no earlier primary can still
+    /// serve reads (S6), and the MDM has committed the activation (S11).
+    pub(super) fn try_serve(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let Phase::Opening(reconcile) = &self.phase else { return };
+        let lapsed = base.lease_waits.have_expired(cx.now, cx.leases) || base.injected.is(Bug::NoLeaseWait);
+        if !lapsed || base.failed || base.durable < base.issued {
+            return;
+        }
+        let Some(opened) = reconcile.opened() else { return };
+        // `last` becomes the other replicas' watermark (S25), so this replica must persist it first.
+        if base.last > base.floor {
+            let operations = base.operations.snapshot();
+            return base.replace_operations(cx, operations);
+        }
+        // S11: activate last. Until then the MDM may still choose a replica that has left, so a late activation means
+        // that fewer failures make such replicas stale needlessly.
+        if base.needs_activation() {
+            return self.membership.activate(base, cx);
+        }
+        self.phase = Phase::Serving;
+        self.secondaries =
+            opened.into_iter().map(|(member, round)| WriteStream::new(member, round, base.last)).collect();
+        // Every replica has all of this replica's writes, including those in flight from the previous epoch.
+        base.committed = base.last;
+        base.mark_caught_up();
+        if !self.holds_leases(base, cx) {
+            // Secondaries that learned of the epoch late could not grant leases for it at the first request.
+            cx.emit(Effect::RenewLeases);
+        }
+        while let Some(entry) = self.window.pop_front() {
+            for request in entry.waiting {
+                reply_written(base, cx, request, entry.write.version);
+            }
+        }
+        self.start_resync(base, cx);
+    }
+
+    pub(super) fn on_connected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        if let Phase::Opening(reconcile) = &mut self.phase {
+            return reconcile.on_connected(base, cx, member);
+        }
+        if let Some(secondary) = self.secondaries.iter_mut().find(|secondary| secondary.member == member) {
+            secondary.set_down(None);
+            let acknowledged = secondary.acknowledged();
+            resend(base, cx, secondary, &self.window, acknowledged);
+            self.resend_chunk_reservations(base, cx, member);
+            self.resend_block_reservations(base, cx, member);
+        }
+        self.start_resync(base, cx);
+    }
+
+    pub(super) fn resend_chunk_reservations(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) else { return };
+        for (chunk, spare) in self.locks.reserving(member) {
+            self.chunk_reservations.on_request(chunk, member);
+            base.send(cx, member, Body::Reserve { round: secondary.round, chunk, spare });
+        }
+    }
+
+    pub(super) fn on_disconnected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        if let Phase::Opening(reconcile) = &mut self.phase {
+            return reconcile.on_disconnected(base, cx, member);
+        }
+        if let Some(secondary) = self.secondaries.iter_mut().find(|secondary| secondary.member == member) {
+            secondary.set_down(Some(cx.now));
+        }
+        self.chunk_reservations.disconnected(member);
+        self.end_scrub(base, cx, ScrubOutcome::Interrupted);
+        self.repairs_on_disconnect(base, cx, member);
+        if self.resync.as_ref().is_some_and(|resync| resync.member() == member) {
+            self.drop_joiner(base, cx, None);
+        }
+    }
+
+    pub(super) fn on_sync_permit(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let Some(resync) = &mut self.resync {
+            resync.permit(base, cx, &mut self.locks);
+        }
+    }
+
+    pub(super) fn start_resync(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if !self.is_serving() || self.resync.is_some() || base.failed {
+            return;
+        }
+        if let Some(member) = self.membership.next_joiner(base, cx.now) {
+            self.resync = Some(Resync::start(base, cx, member));
+        }
+    }
+
+    pub(super) fn on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.try_serve(base, cx);
+        if base.failed {
+            return self.membership.step_down(base, cx);
+        }
+        self.exclude_stale(base, cx);
+        if let Some(silent) = self.timed_out_secondary(base, cx.now) {
+            self.membership.secondary_timed_out(base, cx, silent);
+        }
+        if self.resync.as_ref().is_some_and(|resync| resync.has_timed_out(cx.now)) {
+            self.drop_joiner(base, cx, None);
+        }
+        if let Some(resync) = &mut self.resync {
+            resync.on_tick(base, cx, &mut self.locks);
+        }
+        self.repairs_on_tick(base, cx);
+        self.scrub_on_tick(base, cx);
+        self.release_unused(base, cx);
+        self.release_unused_blocks(base, cx);
+        self.propose_ready_joiner(base, cx);
+        self.start_resync(base, cx);
+        let mut told = false;
+        for secondary in &mut self.secondaries {
+            told |= secondary.send_watermark(base, cx);
+        }
+        if told {
+            cx.emit(Effect::NoteWatermark { watermark: base.committed });
+        }
+    }
+
+    /// Removes a replica that restarted from older files (S26) or differs too much (L9), so that it gets a resync.
+    /// Hands the primary role to a replica that has newer writes (S26).
+    fn exclude_stale(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let Phase::Opening(reconcile) = &self.phase else { return };
+        if let Some(member) = reconcile.diverged() {
+            return self.membership.cannot_apply(base, cx, member);
+        }
+        match reconcile.lost_writes(base) {
+            Some(member) if member == base.own => {
+                base.behind = true;
+                self.fail(base, cx);
+            }
+            Some(member) => self.membership.lost_writes(base, cx, member),
+            None => {
+                if let Some(member) = reconcile.peer_with_newer_writes(base) {
+                    self.membership.has_newer_writes(base, cx, member);
+                }
+            }
+        }
+    }
+
+    /// Handles a change of the joiner list within the epoch.
+    pub(super) fn on_joiners(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>) {
+        self.membership.set_joiners(joiners);
+        let lost = self.resync.as_ref().is_some_and(|resync| !self.membership.may_join(resync.member()));
+        if lost {
+            self.drop_joiner(base, cx, None);
+        }
+        self.start_resync(base, cx);
+    }
+
+    /// Handles the committed activation, after which the MDM promotes only replicas of this in-sync set (S11).
+    pub(super) fn on_activated(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.membership.activated();
+        self.try_serve(base, cx);
+    }
+
+    /// Handles a rejected proposal. A joiner that it proposed stops counting and is dropped (S3).
+    pub(super) fn on_rejected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
+        self.membership.rejected(base, cx.now);
+        if proposed {
+            self.drop_joiner(base, cx, None);
+        }
+    }
+
+    fn timed_out_secondary(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
+        use super::limits::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
+        if let Phase::Opening(reconcile) = &self.phase {
+            return reconcile.timed_out(base, now);
+        }
+        let down =
+            |secondary: &WriteStream| secondary.down_since().is_some_and(|since| now.since(since) > RECONNECT_GRACE);
+        let owes = |secondary: &WriteStream| {
+            secondary.awaiting_since().is_some_and(|since| now.since(since) > SECONDARY_TIMEOUT)
+        };
+        self.secondaries.iter().find(|secondary| down(secondary) || owes(secondary)).map(|secondary| secondary.member)
+    }
+}

@@ -1,0 +1,49 @@
+//! The lease wait of a new primary (S6): it may not serve while a lease that this device granted to an earlier primary,
+//! in any incarnation, can still be in use.
+//!
+//! A primary serves reads only with leases from all other in-sync replicas, so this device need consider only its own
+//! grants. A grant ends when it expires, when its holder sends any message from a newer epoch, or when its holder is
+//! proven dead (S8).
+
+use pflex_proto::ids::Member;
+
+use super::Leases;
+use crate::replication::types::Time;
+
+/// The leases that must end before this replica may serve as primary.
+#[derive(Clone, Debug)]
+pub(crate) struct LeaseWaits {
+    /// When the unknown leases granted by earlier incarnations of this device have expired.
+    restart_wait_until: Time,
+    /// Earlier primaries, and when their leases expire.
+    holders: Vec<(Member, Time)>,
+}
+
+impl LeaseWaits {
+    pub(crate) const fn new(restart_wait_until: Time) -> Self {
+        Self { restart_wait_until, holders: Vec::new() }
+    }
+
+    /// Skips the restart wait: there was no earlier primary, and no earlier incarnation granted a lease for this PG.
+    pub(crate) fn skip_restart_wait(&mut self) {
+        self.restart_wait_until = Time(0);
+    }
+
+    /// Records the lease of `holder`, the primary of the epoch that is ending.
+    pub(crate) fn add_holder(&mut self, now: Time, holder: Member, lapses: Time) {
+        self.holders.retain(|(known, until)| *until > now && *known != holder);
+        if lapses > now {
+            self.holders.push((holder, lapses));
+        }
+    }
+
+    /// Ends the wait for `holder`, which has left all earlier epochs and rejected its pending requests.
+    pub(crate) fn on_returned(&mut self, holder: Member) {
+        self.holders.retain(|(known, _)| *known != holder);
+    }
+
+    pub(crate) fn have_expired(&self, now: Time, leases: &Leases) -> bool {
+        let over = |(holder, until): &(Member, Time)| now >= *until || leases.is_dead(*holder);
+        now >= self.restart_wait_until && self.holders.iter().all(over)
+    }
+}

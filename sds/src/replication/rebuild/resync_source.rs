@@ -1,0 +1,473 @@
+//! The primary's side of a resync (S10, S3).
+//!
+//! Both sides first list their chunks above the joiner's watermark (S25, see `joiner`). Write tracking starts when the
+//! primary requests its own list: a chunk written before that list arrives is dirty and is copied. Chunks then pass, a
+//! few at a time, through *needs sync* (writes are not forwarded), *syncing* (writes wait) and *synced* (writes are
+//! forwarded, and the joiner must acknowledge them). A chunk absent on both sides is synced. When no chunk is left and
+//! the joiner has made everything durable, the primary proposes to add it.
+//!
+//! A chunk stack with layers is pre-copied without a lock, in individually acknowledged parts. It is then locked to
+//! copy what was written meanwhile, and the version is set last.
+//!
+//! Each chunk needs a permit from the driver, which throttles resync (`crate::worker::resync_throttle`). The permit is obtained
+//! before the chunk is locked, so a write never waits for a permit.
+//!
+//! A chunk that the primary cannot read, or that the joiner has no space for, is deferred. Other chunks continue, its
+//! writes are not forwarded, and the joiner is not proposed until it is synced.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
+
+use super::resync_target::list_lower_bound;
+use crate::replication::{
+    backoff::Backoff,
+    effect::Effect,
+    limits::{JOINER_TIMEOUT, SYNC_PARALLEL},
+    message::Body,
+    primary::{
+        chunk_locks::{ChunkLocks, LockReason},
+        write_stream::WriteStream,
+    },
+    replica_state::{Cx, ReplicaState},
+    testing::injected_bugs::Bug,
+    types::{ChunkDelta, ChunkEntry, EffectTicket, ResyncStall, Round, Time},
+};
+
+/// Whether a write must be forwarded to the joiner.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Forward {
+    /// The chunk will be copied later, including this write.
+    No,
+    /// The chunk is synced, so forward the write.
+    Yes,
+}
+
+/// A chunk being copied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct ChunkCopy {
+    waiting_for: WaitingFor,
+    /// The chunk stack is being pre-copied. With layers it may hold 64 MiB or more, so it is copied while writes
+    /// continue, and locked only to copy what they changed.
+    precopy: bool,
+    /// More blocks differ than the last part contained.
+    more: bool,
+    /// Parts sent.
+    parts: u32,
+}
+
+/// Maximum parts to pre-copy. If clients write faster than the copy, the rest is copied under the lock.
+const MAX_PRECOPY_PARTS: u32 = 1024;
+
+/// Which side must act next on a chunk. A slow local store must not count as a joiner timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum WaitingFor {
+    Joiner,
+    OwnStore,
+}
+
+#[derive(Debug)]
+enum ResyncStage {
+    /// The joiner's list is coming in.
+    Listing,
+    /// The primary is listing its own chunks; `dirty` has those written since.
+    OwnList { dirty: HashSet<ChunkId> },
+    /// Chunks are copied.
+    Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, ChunkCopy>, deferred: BTreeMap<ChunkId, ResyncStall> },
+    /// All chunks are copied, and their writes must become durable locally: an operation whose write could still fail
+    /// here must not enter the joiner's table (S7).
+    Settling { through: EffectTicket },
+    /// The joiner flushes.
+    Ending,
+    /// The joiner has everything durable.
+    Ready,
+}
+
+/// A resync's demand for `Event::SyncPermit`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ResyncDemand {
+    /// Chunks being copied.
+    pub syncing: usize,
+    /// Another chunk could start if there were a permit.
+    pub wants_permit: bool,
+}
+
+/// The resync of one joiner.
+#[derive(Debug)]
+pub(crate) struct Resync {
+    pub(crate) stream: WriteStream,
+    stage: ResyncStage,
+    joiner_versions: HashMap<ChunkId, Option<Version>>,
+    /// Since when a reply other than a write acknowledgement has been outstanding.
+    awaiting_since: Option<Time>,
+    own_round: Round,
+    /// When to retry the deferred chunks.
+    retry_at: Option<Time>,
+    backoff: Backoff,
+    /// Chunks that the joiner has rejected for lack of space. Its next rejection defers these too.
+    too_large: BTreeSet<ChunkId>,
+    /// Unreadable chunks for which a repair has been attempted.
+    repaired: BTreeSet<ChunkId>,
+    /// Pre-copied chunk stacks, of which only recent writes remain to be copied.
+    precopied: BTreeSet<ChunkId>,
+    /// The number of chunks that may be started.
+    permits: usize,
+}
+
+impl Resync {
+    pub(crate) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) -> Self {
+        let round = base.next_round();
+        base.send(cx, member, Body::JoinStart { round });
+        let awaiting_since = Some(cx.now);
+        let stream = WriteStream::new(member, round, Sequence(0));
+        Self {
+            stream,
+            stage: ResyncStage::Listing,
+            joiner_versions: HashMap::new(),
+            awaiting_since,
+            own_round: Round(0),
+            retry_at: None,
+            backoff: Backoff::default(),
+            too_large: BTreeSet::new(),
+            repaired: BTreeSet::new(),
+            precopied: BTreeSet::new(),
+            permits: 0,
+        }
+    }
+
+    pub(crate) fn demand(&self) -> ResyncDemand {
+        let ResyncStage::Syncing { needs, syncing, .. } = &self.stage else { return ResyncDemand::default() };
+        let wants_permit = self.permits == 0 && syncing.len() < SYNC_PARALLEL && !needs.is_empty();
+        ResyncDemand { syncing: syncing.len(), wants_permit }
+    }
+
+    /// Allows one more chunk to be copied.
+    pub(crate) fn permit<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+    ) {
+        self.permits = (self.permits + 1).min(SYNC_PARALLEL);
+        self.sync_next(base, cx, locks);
+    }
+
+    pub(crate) fn member(&self) -> Member {
+        self.stream.member
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        matches!(self.stage, ResyncStage::Ready)
+    }
+
+    /// Returns whether the joiner has timed out.
+    pub(crate) fn has_timed_out(&self, now: Time) -> bool {
+        let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_TIMEOUT);
+        late(self.awaiting_since) || late(self.stream.awaiting_since())
+    }
+
+    /// Returns the number of chunks left to copy; `None` while still listing.
+    pub(crate) fn remaining(&self) -> Option<usize> {
+        match &self.stage {
+            ResyncStage::Listing | ResyncStage::OwnList { .. } => None,
+            ResyncStage::Syncing { needs, syncing, deferred } => Some(needs.len() + syncing.len() + deferred.len()),
+            ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => Some(0),
+        }
+    }
+
+    /// Returns why the resync is stalled.
+    pub(crate) fn stall_reason(&self) -> Option<ResyncStall> {
+        match &self.stage {
+            ResyncStage::Syncing { deferred, .. } => deferred.values().next().copied(),
+            ResyncStage::Listing
+            | ResyncStage::OwnList { .. }
+            | ResyncStage::Settling { .. }
+            | ResyncStage::Ending
+            | ResyncStage::Ready => None,
+        }
+    }
+
+    /// Decides whether to forward a write that is about to be ordered. Writes to a chunk that is being copied wait in
+    /// `ChunkLocks` and do not get here, except during pre-copy.
+    pub(crate) fn forward<D>(&mut self, base: &ReplicaState<D>, chunk: ChunkId) -> Forward {
+        match &mut self.stage {
+            ResyncStage::Listing => Forward::No,
+            ResyncStage::OwnList { dirty } => {
+                if !base.injected.is(Bug::ForgetDirtyDuringList) {
+                    dirty.insert(chunk);
+                }
+                Forward::No
+            }
+            ResyncStage::Syncing { needs, deferred, .. } if needs.contains(&chunk) || deferred.contains_key(&chunk) => {
+                Forward::No
+            }
+            ResyncStage::Syncing { syncing, .. } if syncing.get(&chunk).is_some_and(|copying| copying.precopy) => {
+                Forward::No
+            }
+            ResyncStage::Syncing { .. } | ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => {
+                Forward::Yes
+            }
+        }
+    }
+
+    /// Handles a message from the joiner. Returns a chunk to unlock, if any.
+    pub(crate) fn on_message<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+        body: &Body<D>,
+    ) -> Option<ChunkId> {
+        let round = self.stream.round;
+        match (body, &mut self.stage) {
+            (Body::VersionList { round: of, entries, more, watermark, highest: _ }, ResyncStage::Listing)
+                if *of == round =>
+            {
+                self.awaiting_since = Some(cx.now);
+                self.joiner_versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
+                if !more {
+                    self.awaiting_since = None;
+                    self.own_round = base.next_round();
+                    self.stage = ResyncStage::OwnList { dirty: HashSet::new() };
+                    cx.emit(Effect::ListVersions { round: self.own_round, above: list_lower_bound(*watermark) });
+                }
+            }
+            (Body::Sums { round: of, chunk, sums }, ResyncStage::Syncing { syncing, .. })
+                if *of == round && syncing.contains_key(chunk) =>
+            {
+                syncing.entry(*chunk).and_modify(|copying| copying.waiting_for = WaitingFor::OwnStore);
+                self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
+                cx.emit(Effect::ReadDelta { round, chunk: *chunk, theirs: sums.clone() });
+            }
+            (Body::ChunkSynced { round: of, chunk }, ResyncStage::Syncing { needs, syncing, .. })
+                if *of == round && syncing.contains_key(chunk) =>
+            {
+                let ChunkCopy { precopy, more, parts, .. } = syncing[chunk];
+                if more && !(precopy && parts >= MAX_PRECOPY_PARTS) {
+                    self.awaiting_since = Some(cx.now);
+                    self.compare_again(base, cx, round, *chunk);
+                    return None;
+                }
+                syncing.remove(chunk);
+                if precopy {
+                    needs.insert(*chunk);
+                    self.precopied.insert(*chunk);
+                    // The locked pass reuses the pre-copy's permit.
+                    self.permits += 1;
+                }
+                self.repaired.remove(chunk);
+                self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
+                self.sync_next(base, cx, locks);
+                return (!precopy).then_some(*chunk);
+            }
+            (Body::ChunkRefused { round: of, chunk }, ResyncStage::Syncing { needs, deferred, .. }) if *of == round => {
+                let stall = ResyncStall::NoSpace { device: self.stream.member.device };
+                // The joiner is full, so also defer the chunks that it rejected before.
+                for other in self.too_large.intersection(&needs.clone()) {
+                    needs.remove(other);
+                    deferred.insert(*other, stall);
+                }
+                self.too_large.insert(*chunk);
+                return self.defer_chunk(base, cx, locks, *chunk, stall).then_some(*chunk);
+            }
+            (Body::JoinReady { round: of }, ResyncStage::Ending) if *of == round => {
+                self.awaiting_since = None;
+                self.stage = ResyncStage::Ready;
+            }
+            (Body::WriteAck { round: of, through }, _) if *of == round => {
+                self.stream.acknowledge(cx.now, *through);
+            }
+            (Body::Durable { round: of, through }, _) if *of == round => {
+                self.stream.made_durable(cx.now, *through);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    pub(crate) fn on_listed<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+        round: Round,
+        entries: &[ChunkEntry],
+    ) {
+        let ResyncStage::OwnList { dirty } = &mut self.stage else { return };
+        if round != self.own_round {
+            return;
+        }
+        let mut needs: BTreeSet<ChunkId> = dirty.drain().collect();
+        let mut theirs = std::mem::take(&mut self.joiner_versions);
+        for entry in entries {
+            // An unsynced chunk never matches, not even another unsynced one.
+            let equal = theirs.remove(&entry.chunk).flatten().is_some_and(|version| Some(version) == entry.version);
+            if !equal {
+                needs.insert(entry.chunk);
+            }
+        }
+        // Chunks that only the joiner has must be deleted there.
+        needs.extend(theirs.into_keys());
+        self.stage = ResyncStage::Syncing { needs, syncing: HashMap::new(), deferred: BTreeMap::new() };
+        self.sync_next(base, cx, locks);
+    }
+
+    /// Starts copying as many chunks as the limits allow, and begins to finish the resync when none is left. Locked
+    /// chunks are skipped; `Primary` calls again when their lock is released.
+    pub(crate) fn sync_next<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+    ) {
+        let ResyncStage::Syncing { needs, syncing, deferred } = &mut self.stage else { return };
+        let (member, round) = (self.stream.member, self.stream.round);
+        while self.permits > 0
+            && syncing.len() < SYNC_PARALLEL
+            && let Some(chunk) = needs.iter().copied().find(|chunk| !locks.is_locked(*chunk))
+        {
+            self.permits -= 1;
+            needs.remove(&chunk);
+            let tree = base.tree_of(chunk);
+            let precopy = !self.precopied.remove(&chunk) && tree.is_some();
+            syncing.insert(chunk, ChunkCopy { waiting_for: WaitingFor::Joiner, precopy, more: false, parts: 0 });
+            if !precopy {
+                locks.lock(chunk, LockReason::Syncing);
+            }
+            self.awaiting_since.get_or_insert(cx.now);
+            base.send(cx, member, Body::SumsRequest { round, chunk, tree });
+        }
+        if needs.is_empty() && syncing.is_empty() && deferred.is_empty() {
+            self.awaiting_since = None;
+            self.stage = ResyncStage::Settling { through: base.issued };
+            self.on_durable(base, cx);
+        }
+    }
+
+    /// Defers a chunk that cannot be copied. Returns `true` if the caller must unlock it.
+    fn defer_chunk<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+        chunk: ChunkId,
+        stall: ResyncStall,
+    ) -> bool {
+        let ResyncStage::Syncing { syncing, deferred, .. } = &mut self.stage else { return false };
+        let Some(ChunkCopy { precopy, .. }) = syncing.remove(&chunk) else { return false };
+        deferred.insert(chunk, stall);
+        self.repaired.remove(&chunk);
+        self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
+        if self.retry_at.is_none() {
+            self.retry_at = Some(cx.now.plus(self.backoff.next_delay(base.jitter)));
+        }
+        self.sync_next(base, cx, locks);
+        !precopy
+    }
+
+    /// Defers a chunk that the primary cannot read. Returns `true` if the caller must unlock it.
+    pub(crate) fn defer_unreadable<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+        round: Round,
+        chunk: ChunkId,
+    ) -> bool {
+        round == self.stream.round && self.defer_chunk(base, cx, locks, chunk, ResyncStall::Unreadable { chunk })
+    }
+
+    /// Returns whether to repair an unreadable chunk before deferring it: once per copy attempt.
+    pub(crate) fn may_repair(&mut self, round: Round, chunk: ChunkId) -> bool {
+        let ResyncStage::Syncing { syncing, .. } = &self.stage else { return false };
+        round == self.stream.round && syncing.contains_key(&chunk) && self.repaired.insert(chunk)
+    }
+
+    /// Requests a chunk's checksums again, for its next part or after a local repair.
+    pub(crate) fn compare_again<D: Clone>(
+        &mut self,
+        base: &ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        chunk: ChunkId,
+    ) {
+        let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
+        if round == self.stream.round
+            && let Some(copying) = syncing.get_mut(&chunk)
+        {
+            copying.waiting_for = WaitingFor::Joiner;
+            self.awaiting_since.get_or_insert(cx.now);
+            base.send(cx, self.stream.member, Body::SumsRequest { round, chunk, tree: base.tree_of(chunk) });
+        }
+    }
+
+    /// Retries the deferred chunks when their backoff has elapsed.
+    pub(crate) fn on_tick<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        locks: &mut ChunkLocks<D>,
+    ) {
+        let ResyncStage::Syncing { needs, deferred, .. } = &mut self.stage else { return };
+        if self.retry_at.is_some_and(|at| cx.now >= at) {
+            self.retry_at = None;
+            needs.extend(std::mem::take(deferred).into_keys());
+            self.sync_next(base, cx, locks);
+        }
+    }
+
+    /// Sends `JoinEnd` once the copied writes are durable locally. Every write since the last copied chunk was
+    /// forwarded, so the joiner's chunks and operation table are complete.
+    pub(crate) fn on_durable<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let ResyncStage::Settling { through } = self.stage
+            && through <= base.durable
+        {
+            self.stage = ResyncStage::Ending;
+            self.awaiting_since = Some(cx.now);
+            let (last, watermark, operations) = (base.last, base.committed, base.operations.snapshot());
+            let round = self.stream.round;
+            base.send(cx, self.stream.member, Body::JoinEnd { round, last, watermark, operations });
+        }
+    }
+
+    pub(crate) fn on_delta<D: Clone>(
+        &mut self,
+        base: &ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        chunk: ChunkId,
+        mut image: ChunkDelta<D>,
+    ) {
+        let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
+        if round == self.stream.round
+            && let Some(copying) = syncing.get_mut(&chunk)
+        {
+            (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, image.more, copying.parts + 1);
+            // The joiner keeps the chunk unsynced until the final pass under the lock (S10).
+            image.more |= copying.precopy;
+            self.awaiting_since.get_or_insert(cx.now);
+            base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, image });
+        }
+    }
+
+    /// Returns the chunks that this resync has locked.
+    pub(crate) fn locked_chunks(&self) -> Vec<ChunkId> {
+        match &self.stage {
+            ResyncStage::Syncing { syncing, .. } => {
+                let held = syncing.iter().filter(|(_, copying)| !copying.precopy);
+                let mut held: Vec<_> = held.map(|(chunk, _)| *chunk).collect();
+                held.sort_unstable();
+                held
+            }
+            ResyncStage::Listing
+            | ResyncStage::OwnList { .. }
+            | ResyncStage::Settling { .. }
+            | ResyncStage::Ending
+            | ResyncStage::Ready => Vec::new(),
+        }
+    }
+}
+
+fn awaits_joiner(syncing: &HashMap<ChunkId, ChunkCopy>) -> bool {
+    syncing.values().any(|copying| copying.waiting_for == WaitingFor::Joiner)
+}

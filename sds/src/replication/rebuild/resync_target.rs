@@ -1,0 +1,321 @@
+//! The joiner role: a replica outside the in-sync set that the primary resyncs (S10).
+//!
+//! Each chunk takes three durable steps: mark unsynced, write blocks, set version. A partly copied chunk therefore
+//! never has a version that could equal another replica's.
+//!
+//! A returning replica and the primary list only the chunks above the returning replica's watermark (S25). In-sync
+//! replicas were identical up to the watermark when it was set; all later writes, and any writes that only this replica
+//! has, are above it. The watermark therefore stays fixed during the resync and advances only at its end. A replica
+//! with no watermark, or one from another volatility id (`ReplicaState::mark_volatility`), lists everything.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
+
+use crate::replication::{
+    effect::Effect,
+    message::Body,
+    pg_replica::clear_failure,
+    replica_state::{Cx, ReplicaState},
+    secondary::send_list,
+    testing::injected_bugs::Bug,
+    types::{ChunkDelta, ChunkEntry, EffectTicket, OrderedWrite, ReservationId, Round, RunContent},
+};
+
+/// The state of a joiner in one epoch.
+#[derive(Debug)]
+pub(crate) struct Joiner<D> {
+    primary: Option<Member>,
+    round: Round,
+    /// The sequence received last on this attempt's stream; zero before the first.
+    received: Sequence,
+    /// Chunks waiting for a local space reservation.
+    unreserved: BTreeMap<ChunkId, ChunkDelta<D>>,
+    /// The reservations for their blocks in layers above 0 (L14).
+    block_reservations: BTreeMap<ChunkId, ReservationId>,
+    reserved: bool,
+    /// Chunk stacks whose checksums were sent to the primary, until their last delta is applied.
+    compared: BTreeSet<ChunkId>,
+    /// Chunks whose next step waits for a ticket, in ticket order.
+    steps: VecDeque<(EffectTicket, Step<D>)>,
+}
+
+#[derive(Debug)]
+enum Step<D> {
+    /// Marked; the blocks come next.
+    Marked(ChunkId, ChunkDelta<D>),
+    /// Blocks written; the version comes last.
+    Written(ChunkId, ChunkDelta<D>),
+}
+
+impl<D: Clone> Joiner<D> {
+    pub(crate) fn new(primary: Option<Member>) -> Self {
+        Self {
+            primary,
+            round: Round(0),
+            received: Sequence(0),
+            unreserved: BTreeMap::new(),
+            block_reservations: BTreeMap::new(),
+            reserved: false,
+            compared: BTreeSet::new(),
+            steps: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn round(&self) -> Round {
+        self.round
+    }
+
+    pub(crate) fn primary(&self) -> Option<Member> {
+        self.primary
+    }
+
+    /// Returns whether a delta for this chunk stack may be in flight, in which case its layers must not be merged.
+    pub(crate) fn is_being_compared(&self, stack: ChunkId) -> bool {
+        self.compared.contains(&stack)
+    }
+
+    /// Returns whether this role made space reservations, which must be released when it ends.
+    pub(crate) fn has_reserved(&self) -> bool {
+        self.reserved
+    }
+
+    pub(crate) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
+        let Some(primary) = self.primary else { return };
+        match body {
+            Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
+            // S4: apply nothing after a failed write; the primary aborts this attempt.
+            _ if base.failed => base.send(cx, primary, cannot_apply(base)),
+            Body::SumsRequest { round, chunk, tree } if round == self.round => {
+                if tree.is_some() {
+                    self.compared.insert(chunk);
+                }
+                cx.emit(Effect::ReadSums { round, chunk, tree });
+            }
+            Body::SyncChunk { round, chunk, image } if round == self.round => self.on_chunk(base, cx, chunk, image),
+            Body::Write { round, previous, committed, write } if round == self.round => {
+                if base.injected.is(Bug::MarkDuringResync) {
+                    base.committed = base.committed.max(committed);
+                }
+                self.on_write(base, cx, primary, previous, write);
+            }
+            Body::JoinEnd { round, last, watermark, operations } if round == self.round => {
+                base.last = base.last.max(last);
+                // Assign instead of raising: a watermark from an earlier membership is meaningless in this one.
+                base.committed = watermark;
+                base.mark_caught_up();
+                base.replace_operations(cx, operations);
+                base.send_when_durable(cx, primary, Body::JoinReady { round });
+            }
+            // From another round, or meant for a primary or secondary.
+            Body::JoinStart { .. }
+            | Body::SumsRequest { .. }
+            | Body::SyncChunk { .. }
+            | Body::Write { .. }
+            | Body::JoinEnd { .. }
+            | Body::Committed { .. }
+            | Body::Collect { .. }
+            | Body::Fix { .. }
+            | Body::Open { .. }
+            | Body::Reserve { .. }
+            | Body::ReserveBlocks { .. }
+            | Body::BlocksReserved { .. }
+            | Body::KeepBlocks { .. }
+            | Body::Unreserve { .. }
+            | Body::Verify { .. }
+            | Body::Verified { .. }
+            | Body::WriteAck { .. }
+            | Body::Durable { .. }
+            | Body::Gap { .. }
+            | Body::CannotApply
+            | Body::VersionList { .. }
+            | Body::Sums { .. }
+            | Body::Fixed { .. }
+            | Body::Opened { .. }
+            | Body::ChunkSynced { .. }
+            | Body::JoinReady { .. }
+            | Body::ChunkRefused { .. }
+            | Body::NoSpace
+            | Body::Reserved { .. }
+            | Body::FetchBlocks { .. }
+            | Body::Blocks { .. }
+            | Body::ReturnLeases
+            | Body::Refused => {}
+        }
+    }
+
+    fn start(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round) {
+        self.round = round;
+        self.received = Sequence(0);
+        self.steps.clear();
+        self.compared.clear();
+        self.unreserved.clear();
+        self.block_reservations.clear();
+        base.release_all_blocks(cx);
+        if std::mem::take(&mut self.reserved) {
+            cx.emit(Effect::ReleaseReservations);
+        }
+        base.clear_gates();
+        if base.failed {
+            clear_failure(base, cx);
+        }
+        if base.mark_volatility != base.volatility() && !base.injected.is(Bug::MarkOfOtherLineage) {
+            base.committed = Sequence(0);
+        }
+        cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed) });
+    }
+
+    pub(crate) fn on_listed(
+        &self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        entries: &[ChunkEntry],
+    ) {
+        if let (Some(primary), true) = (self.primary, round == self.round) {
+            send_list(base, cx, primary, round, entries);
+        }
+    }
+
+    fn on_write(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        primary: Member,
+        previous: Sequence,
+        write: OrderedWrite<D>,
+    ) {
+        let round = self.round;
+        // S4. Nothing is resent to a joiner: after a gap the primary starts another attempt.
+        if previous != self.received && !base.injected.is(Bug::AcceptGap) {
+            return base.send(cx, primary, Body::Gap { round, after: self.received });
+        }
+        let through = write.version.sequence;
+        self.received = through;
+        base.apply(cx, write);
+        base.acknowledge(cx, primary, round, through);
+    }
+
+    fn on_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        base.observe_version(image.version);
+        if image.runs.is_empty() || (image.version.is_none() && !image.more) {
+            // No partial state is possible: the blocks are already equal, or the whole chunk is deleted.
+            return self.end_part(base, cx, chunk, &image);
+        }
+        // Reserve first, so that a full joiner rejects the chunk unchanged and can still take others.
+        if image.runs.iter().any(|run| run.layer == LayerId(0) && run.content.data().is_some()) {
+            self.reserved = true;
+            self.unreserved.insert(chunk, image);
+            return cx.emit(Effect::Reserve { chunk, spare: true });
+        }
+        self.reserve_blocks(base, cx, chunk, image);
+    }
+
+    /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (L14).
+    fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        let above =
+            image.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.content, RunContent::Data(_)));
+        let blocks = above.map(|run| u32::from(run.blocks)).sum();
+        if blocks == 0 {
+            return self.begin_chunk(base, cx, chunk, image);
+        }
+        let reservation = ReservationId(base.next_round().0);
+        self.unreserved.insert(chunk, image);
+        self.block_reservations.insert(chunk, reservation);
+        base.reserve_blocks(cx, reservation, blocks, true);
+    }
+
+    pub(crate) fn on_blocks_reserved(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        reservation: ReservationId,
+        granted: bool,
+    ) {
+        let Some(chunk) = self.block_reservations.iter().find(|(_, of)| **of == reservation).map(|(chunk, _)| *chunk)
+        else {
+            return;
+        };
+        let Some(image) = self.unreserved.remove(&chunk) else { return };
+        if granted {
+            return self.begin_chunk(base, cx, chunk, image);
+        }
+        self.block_reservations.remove(&chunk);
+        self.refuse_chunk(base, cx, chunk);
+    }
+
+    fn refuse_chunk(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        if let Some(primary) = self.primary {
+            base.send(cx, primary, Body::ChunkRefused { round: self.round, chunk });
+        }
+    }
+
+    pub(crate) fn on_reserved(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        chunk: ChunkId,
+        granted: bool,
+    ) {
+        let Some(image) = self.unreserved.remove(&chunk) else { return };
+        if granted {
+            self.reserve_blocks(base, cx, chunk, image);
+        } else {
+            self.refuse_chunk(base, cx, chunk);
+        }
+    }
+
+    fn begin_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        if base.injected.is(Bug::SkipUnsyncedMark) {
+            return self.write_blocks(base, cx, chunk, image);
+        }
+        let ticket = base.ticket();
+        cx.emit(Effect::MarkUnsynced { ticket, chunk });
+        self.steps.push_back((ticket, Step::Marked(chunk, image)));
+    }
+
+    fn write_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+        if let Some(blocks) =
+            self.block_reservations.remove(&chunk).and_then(|reservation| base.reserved_blocks.consume(reservation))
+        {
+            cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
+        }
+        let ticket = base.ticket();
+        let rest = ChunkDelta { version: image.version, tree: None, runs: Vec::new(), more: image.more };
+        cx.emit(Effect::WriteBlocks { ticket, chunk, image });
+        self.steps.push_back((ticket, Step::Written(chunk, rest)));
+    }
+
+    /// Advances every chunk whose current step has become durable.
+    pub(crate) fn on_durable(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        while self.steps.front().is_some_and(|(ticket, _)| *ticket <= base.durable) {
+            let Some((_, step)) = self.steps.pop_front() else { return };
+            match step {
+                Step::Marked(chunk, image) => self.write_blocks(base, cx, chunk, image),
+                Step::Written(chunk, image) => self.end_part(base, cx, chunk, &image),
+            }
+        }
+    }
+
+    /// Acknowledges a part. The last part sets the version; until then the chunk stays unsynced (S10).
+    fn end_part(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: &ChunkDelta<D>) {
+        if !image.more {
+            self.compared.remove(&chunk);
+            let ticket = base.ticket();
+            cx.emit(Effect::SetVersion { ticket, chunk, version: image.version });
+        }
+        if let Some(primary) = self.primary {
+            base.send_when_durable(cx, primary, Body::ChunkSynced { round: self.round, chunk });
+        }
+    }
+}
+
+/// Returns the lower bound for listing chunks; `None`, which lists all, if there is no watermark.
+pub(crate) fn list_lower_bound(watermark: Sequence) -> Option<Sequence> {
+    (watermark > Sequence(0)).then_some(watermark)
+}
+
+/// Returns the reply that a failed joiner sends to every request.
+pub(crate) fn cannot_apply<D>(base: &ReplicaState<D>) -> Body<D> {
+    if base.no_space { Body::NoSpace } else { Body::CannotApply }
+}

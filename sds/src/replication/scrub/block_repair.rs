@@ -1,0 +1,354 @@
+//! Block repair at the primary (S13): unreadable blocks are fetched from a secondary.
+//!
+//! A repair locks the chunk and starts once it has no writes in flight. Every in-sync replica then has the primary's
+//! version, and blocks of any other version are rejected. Blocks are fetched one by one, because two replicas may have
+//! lost different blocks of a chunk. The request that needed them is then retried, whatever the result. A second
+//! failure is permanent only if every in-sync replica reported that it lacks a block. Otherwise the client retries: an
+//! unreachable replica may have the block until it replies or is removed, or another block has gone bad since the
+//! repair.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use pflex_proto::ids::{ChunkId, LayerId, Member, Version};
+use pflex_proto::tree::Tree;
+
+use crate::replication::{
+    effect::Effect,
+    event::ClientWrite,
+    limits::SECONDARY_TIMEOUT,
+    message::Body,
+    primary::{Primary, chunk_locks::LockReason},
+    replica_state::{Cx, ReplicaState},
+    testing::injected_bugs::Bug,
+    types::{Extent, LayerBlock, LiveLayer, PgRejection, RequestId, Round, Time},
+};
+
+/// Chunks that are being repaired.
+#[derive(Debug, Default)]
+pub(crate) struct Repairs {
+    chunks: BTreeMap<ChunkId, Repair>,
+}
+
+/// The requester of a repair.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Requester {
+    /// A client read. It stays in `Reads`, whose limit also bounds these.
+    Read(RequestId),
+    /// An unaligned write that needs its edge blocks and waits in the chunk lock.
+    Merge,
+    /// The scrub of the chunk.
+    Scrub,
+    /// The resync of a joiner, in this round.
+    Joiner(Round),
+}
+
+/// Whether another replica can supply blocks that the primary cannot read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RepairSource {
+    /// A secondary can be asked.
+    Available,
+    /// Secondaries may have the blocks, but cannot be asked at the moment.
+    Unreachable,
+    /// There is no other in-sync replica.
+    Nowhere,
+}
+
+/// The result of a repair.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RepairResult {
+    /// No repair was attempted.
+    NotTried,
+    /// Every unreadable block was repaired.
+    Complete,
+    /// A block is still missing, but a replica that did not reply may have it.
+    Partial,
+    /// No in-sync replica has one of the blocks.
+    Lost,
+}
+
+impl RepairResult {
+    /// Returns the error for a read that fails after this repair result.
+    pub(crate) const fn refusal(self) -> PgRejection {
+        match self {
+            Self::Lost => PgRejection::Unreadable,
+            Self::NotTried | Self::Complete | Self::Partial => PgRejection::Unrepaired,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Repair {
+    /// The block-aligned range to repair.
+    extent: Extent,
+    reads: Vec<RequestId>,
+    joiner: Option<Round>,
+    stage: RepairStage,
+}
+
+#[derive(Debug)]
+enum RepairStage {
+    /// Waiting for the chunk lock and for in-flight writes to commit.
+    Waiting,
+    /// The local store is finding the unreadable blocks.
+    Finding(Round, Option<Arc<Tree>>),
+    Fetching(BlockFetch),
+}
+
+#[derive(Debug)]
+struct BlockFetch {
+    version: Version,
+    /// Blocks left to repair; the first is being fetched.
+    blocks: VecDeque<LayerBlock>,
+    /// The layer tree that all replicas use for these blocks.
+    tree: Option<Arc<Tree>>,
+    pending: Option<(Member, Time)>,
+    /// Secondaries not yet asked for the first block.
+    untried: Vec<Member>,
+    /// Secondaries that may be asked. One that times out is removed.
+    candidates: Vec<Member>,
+    /// A secondary was unreachable or did not reply.
+    had_no_reply: bool,
+    /// The result for the blocks tried so far.
+    repaired: RepairResult,
+}
+
+impl Repairs {
+    pub(crate) fn clear(&mut self) {
+        self.chunks.clear();
+    }
+
+    fn fetch_mut(&mut self, chunk: ChunkId) -> Option<&mut BlockFetch> {
+        match &mut self.chunks.get_mut(&chunk)?.stage {
+            RepairStage::Fetching(fetch) => Some(fetch),
+            RepairStage::Waiting | RepairStage::Finding(..) => None,
+        }
+    }
+
+    /// Returns the chunks whose outstanding fetch matches `owes`, which gets the secondary and the request time.
+    fn pending_fetches(&self, owes: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
+        let owed = |repair: &Repair| match &repair.stage {
+            RepairStage::Fetching(fetch) => fetch.pending.is_some_and(|(member, since)| owes(member, since)),
+            RepairStage::Waiting | RepairStage::Finding(..) => false,
+        };
+        self.chunks.iter().filter(|(_, repair)| owed(repair)).map(|(chunk, _)| *chunk).collect()
+    }
+}
+
+impl<D: Clone> Primary<D> {
+    /// Returns whether a secondary can supply unreadable blocks.
+    pub(crate) fn repair_source(&self, base: &ReplicaState<D>) -> RepairSource {
+        let is_there = self.secondaries.iter().any(|secondary| base.is_connected(secondary.member));
+        match () {
+            () if self.secondaries.is_empty() => RepairSource::Nowhere,
+            () if is_there && self.is_serving() && !base.failed => RepairSource::Available,
+            () => RepairSource::Unreachable,
+        }
+    }
+
+    /// Requests the repair of an unreadable extent. A running repair is not extended; the requester retries after it.
+    pub(crate) fn repair(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        chunk: ChunkId,
+        extent: Extent,
+        wanted: Requester,
+    ) {
+        let extent = extent.whole_blocks();
+        let fresh = Repair { extent, reads: Vec::new(), joiner: None, stage: RepairStage::Waiting };
+        let repair = self.repairs.chunks.entry(chunk).or_insert(fresh);
+        if matches!(repair.stage, RepairStage::Waiting) {
+            repair.extent = repair.extent.span(extent);
+        }
+        match wanted {
+            Requester::Read(request) => repair.reads.push(request),
+            Requester::Merge | Requester::Scrub => {}
+            Requester::Joiner(round) => repair.joiner = Some(round),
+        }
+        self.start_repair(base, cx, chunk);
+    }
+
+    /// Relocks a newly unlocked chunk for a repair that is waiting or was running under the previous lock.
+    pub(crate) fn lock_for_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        if self.repairs.chunks.contains_key(&chunk) && !base.injected.is(Bug::RepairFromOtherVersion) {
+            self.locks.lock(chunk, LockReason::Repairing(None));
+            self.start_repair(base, cx, chunk);
+        }
+    }
+
+    /// Starts the repairs that were waiting for writes to commit.
+    pub(crate) fn start_repairs(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let waits = |repair: &Repair| matches!(repair.stage, RepairStage::Waiting);
+        let waiting = self.repairs.chunks.iter().filter(|(_, repair)| waits(repair)).map(|(chunk, _)| *chunk);
+        for chunk in waiting.collect::<Vec<_>>() {
+            self.start_repair(base, cx, chunk);
+        }
+    }
+
+    fn start_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        let Some(repair) = self.repairs.chunks.get_mut(&chunk) else { return };
+        if !matches!(repair.stage, RepairStage::Waiting) {
+            return;
+        }
+        if !base.injected.is(Bug::RepairFromOtherVersion) {
+            if !self.locks.is_locked(chunk) {
+                self.locks.lock(chunk, LockReason::Repairing(None));
+            }
+            if !self.locks.is_quiesced(chunk) || self.window.has_write_to(chunk) {
+                return;
+            }
+        }
+        let round = base.next_round();
+        let tree = base.tree_of(chunk);
+        repair.stage = RepairStage::Finding(round, tree.clone());
+        cx.emit(Effect::FindUnreadable { round, chunk, tree, extent: repair.extent });
+    }
+
+    /// Starts fetching the unreadable blocks that the local store found.
+    pub(crate) fn on_found(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        (round, chunk): (Round, ChunkId),
+        version: Option<Version>,
+        blocks: Vec<LayerBlock>,
+    ) {
+        let Some(repair) = self.repairs.chunks.get_mut(&chunk) else { return };
+        let tree = match &mut repair.stage {
+            RepairStage::Finding(asked, tree) if *asked == round => tree.take(),
+            RepairStage::Waiting | RepairStage::Finding(..) | RepairStage::Fetching(_) => return,
+        };
+        // Without a version, no other replica can have matching content.
+        let Some(version) = version else { return self.end_repair(base, cx, chunk, RepairResult::Lost) };
+        let candidates: Vec<Member> = self.secondaries.iter().map(|secondary| secondary.member).collect();
+        let untried = candidates.clone();
+        repair.stage = RepairStage::Fetching(BlockFetch {
+            version,
+            blocks: blocks.into(),
+            tree,
+            pending: None,
+            untried,
+            candidates,
+            had_no_reply: false,
+            repaired: RepairResult::Complete,
+        });
+        self.fetch_block(base, cx, chunk);
+    }
+
+    /// Asks the next secondary for the first remaining block, or ends the repair.
+    fn fetch_block(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        while let Some(fetch) = self.repairs.fetch_mut(chunk) {
+            fetch.pending = None;
+            let Some(block) = fetch.blocks.front().copied() else {
+                let repaired = fetch.repaired;
+                return self.end_repair(base, cx, chunk, repaired);
+            };
+            let (extent, of) = (Extent::block(block.block), LiveLayer { layer: block.layer, tree: fetch.tree.clone() });
+            let Some(member) = fetch.untried.pop() else {
+                fetch.blocks.pop_front();
+                fetch.untried = fetch.candidates.clone();
+                // If the tree has changed, a replica that merged since may have the block in another layer.
+                if fetch.had_no_reply || base.tree_of(chunk) != fetch.tree {
+                    fetch.repaired = RepairResult::Partial;
+                } else {
+                    fetch.repaired = RepairResult::Lost;
+                    cx.emit(Effect::Unreadable { chunk, extent });
+                }
+                continue;
+            };
+            let secondary = self.secondaries.iter().find(|secondary| secondary.member == member);
+            if let Some(secondary) = secondary.filter(|_| base.is_connected(member)) {
+                fetch.pending = Some((member, cx.now));
+                return base.send(
+                    cx,
+                    member,
+                    Body::FetchBlocks { round: secondary.round, chunk, live_layer: of, extent },
+                );
+            }
+            fetch.had_no_reply = !base.injected.is(Bug::TimeoutIsLoss);
+        }
+    }
+
+    /// Handles a secondary's reply to `FetchBlocks`. The caller has checked the round.
+    pub(crate) fn on_blocks(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        from: Member,
+        (chunk, layer, extent): (ChunkId, LayerId, Extent),
+        version: Option<Version>,
+        data: Option<D>,
+    ) {
+        let Some(fetch) = self.repairs.fetch_mut(chunk) else { return };
+        let asked = fetch.pending.is_some_and(|(member, _)| base.is_same(member, from));
+        let first = fetch.blocks.front().map(|at| (at.layer, Extent::block(at.block)));
+        if !asked || first != Some((layer, extent)) {
+            return;
+        }
+        let equal = version == Some(fetch.version) || base.injected.is(Bug::RepairFromOtherVersion);
+        // The chunk is locked, and the secondary had its last write before this request. An older version is thus a
+        // late reply to an earlier repair, which a write ended, and says nothing about the current content.
+        if !equal && version.is_some_and(|version| version < fetch.version) {
+            return;
+        }
+        if let Some(data) = data.filter(|_| equal) {
+            fetch.blocks.pop_front();
+            fetch.untried = fetch.candidates.clone();
+            let (version, of) = (fetch.version, LiveLayer { layer, tree: fetch.tree.clone() });
+            let ticket = base.ticket();
+            cx.emit(Effect::Repair { ticket, chunk, live_layer: of, version, extent, data });
+        }
+        self.fetch_block(base, cx, chunk);
+    }
+
+    /// Moves on from secondaries that timed out; they are not asked again in this repair.
+    pub(crate) fn repairs_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        let now = cx.now;
+        let late = self.repairs.pending_fetches(|_, since| now.since(since) > SECONDARY_TIMEOUT);
+        self.fetch_from_others(base, cx, late);
+    }
+
+    /// Moves on from a secondary whose connection broke.
+    pub(crate) fn repairs_on_disconnect(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+        let owed = self.repairs.pending_fetches(|asked, _| asked == member);
+        self.fetch_from_others(base, cx, owed);
+    }
+
+    fn fetch_from_others(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunks: Vec<ChunkId>) {
+        for chunk in chunks {
+            if let Some(fetch) = self.repairs.fetch_mut(chunk)
+                && let Some((silent, _)) = fetch.pending
+            {
+                fetch.candidates.retain(|replica| *replica != silent);
+                fetch.had_no_reply = !base.injected.is(Bug::TimeoutIsLoss);
+            }
+            self.fetch_block(base, cx, chunk);
+        }
+    }
+
+    /// Ends a repair and retries the requests that needed its blocks.
+    fn end_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, repaired: RepairResult) {
+        let Some(repair) = self.repairs.chunks.remove(&chunk) else { return };
+        let what = repair.extent;
+        let done =
+            |wanted: Extent| if what.span(wanted.whole_blocks()) == what { repaired } else { RepairResult::NotTried };
+        for request in repair.reads {
+            if let Some((chunk, view, extent)) = self.reads.retry(request, done) {
+                cx.emit(Effect::Read { request, chunk, view, extent });
+            }
+        }
+        if let Some((join, round)) = self.resync.as_mut().zip(repair.joiner) {
+            join.compare_again(base, cx, round, chunk);
+        }
+        if let Some((write, data)) = self.locks.resume_merge(chunk, done) {
+            let ClientWrite { request, extent, head, .. } = write;
+            cx.emit(Effect::Merge { request, chunk, view: head.view, extent, data });
+        } else if self.locks.is_locked_for_repair(chunk) {
+            self.unlock(base, cx, chunk, false);
+        }
+        self.scrub_repaired(base, cx, chunk);
+    }
+}

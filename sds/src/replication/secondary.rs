@@ -1,0 +1,265 @@
+//! The secondary role: an in-sync replica that applies the writes ordered by the primary.
+//!
+//! In each epoch it first takes part in reconciliation (S1), and accepts writes only after `Open`.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::ids::{ChunkId, Member, Sequence};
+
+use super::{
+    effect::Effect,
+    limits::LIST_PAGE,
+    message::Body,
+    replica_state::{Cx, ReplicaState},
+    testing::injected_bugs::Bug,
+    types::{ChunkEntry, OrderedWrite, Round},
+};
+
+/// The state of a secondary in one epoch.
+#[derive(Debug)]
+pub(super) struct Secondary {
+    primary: Member,
+    /// The primary's current attempt. Messages with an older round are late arrivals from a broken connection.
+    round: Round,
+    opened: bool,
+    /// The sequence received last (S4).
+    received: Sequence,
+    gap_reported: Option<Sequence>,
+    reserved: bool,
+    /// The chunk that the primary has locked for a scrub repair. Cleared by the next write to the chunk or by a
+    /// reconnect, so that a late `Fix` from a broken connection cannot undo later writes.
+    repairing: Option<ChunkId>,
+    /// Chunk stacks whose checksums were sent to the primary during reconciliation, until their delta arrives.
+    compared: BTreeSet<ChunkId>,
+}
+
+impl Secondary {
+    pub(super) fn new(primary: Member) -> Self {
+        Self {
+            primary,
+            round: Round(0),
+            opened: false,
+            received: Sequence(0),
+            gap_reported: None,
+            reserved: false,
+            repairing: None,
+            compared: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether a delta for this chunk stack may be in flight, in which case its layers must not be merged.
+    pub(super) fn is_being_compared(&self, stack: ChunkId) -> bool {
+        self.repairing == Some(stack) || self.compared.contains(&stack)
+    }
+
+    pub(super) fn is_opened(&self) -> bool {
+        self.opened
+    }
+
+    pub(super) fn primary(&self) -> Member {
+        self.primary
+    }
+
+    /// Returns whether this role made space reservations, which must be released when it ends.
+    pub(super) fn has_reserved(&self) -> bool {
+        self.reserved
+    }
+
+    /// Resets per-connection state. The primary starts a new connection by resending writes.
+    pub(super) fn reconnected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.gap_reported = None;
+        self.repairing = None;
+        // `Durable` replies were lost while disconnected, and the primary may have nothing to resend (S14).
+        if self.opened && base.is_writeback() {
+            let (round, through) = (self.round, self.received);
+            base.send_when_durable(cx, self.primary, Body::Durable { round, through });
+        }
+    }
+
+    pub(super) fn on_message<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
+        // S4: a replica that failed to apply a write replies only `CannotApply` until it is removed.
+        if base.failed {
+            return base.send(cx, self.primary, Body::CannotApply);
+        }
+        match body {
+            Body::Collect { round } if round > self.round => {
+                self.round = round;
+                self.opened = false;
+                self.compared.clear();
+                base.clear_gates();
+                cx.emit(Effect::ListVersions { round, above: Some(base.committed) });
+            }
+            Body::SumsRequest { round, chunk, tree } if round == self.round => {
+                self.repairing = Some(chunk);
+                if !self.opened && tree.is_some() {
+                    self.compared.insert(chunk);
+                }
+                cx.emit(Effect::ReadSums { round, chunk, tree });
+            }
+            Body::Fix { round, chunk, image, operations }
+                if round == self.round && (!self.opened || self.repairing == Some(chunk)) =>
+            {
+                self.compared.remove(&chunk);
+                if !base.injected.is(Bug::KeepUndoneOperations) {
+                    base.operations.replace_chunk(chunk, &operations);
+                }
+                let operations = if base.injected.is(Bug::KeepUndoneOperations) {
+                    base.operations.entries_for(chunk)
+                } else {
+                    operations
+                };
+                base.observe_version(image.version);
+                let ticket = base.ticket();
+                cx.emit(Effect::FixChunk { ticket, chunk, image, operations });
+                base.send_when_durable(cx, self.primary, Body::Fixed { round, chunk });
+            }
+            Body::Open { round, last, operations } if round == self.round => {
+                // Ignore the table of a duplicate `Open`: the local table has changed since.
+                if !self.opened {
+                    self.opened = true;
+                    self.compared.clear();
+                    base.mark_caught_up();
+                    self.repairing = None;
+                    self.received = last;
+                    self.gap_reported = None;
+                    base.last = base.last.max(last);
+                    base.replace_operations(cx, operations);
+                }
+                base.send_when_durable(cx, self.primary, Body::Opened { round });
+            }
+            Body::Write { round, previous, committed, write } if round == self.round && self.opened => {
+                base.committed = base.committed.max(committed);
+                self.on_write(base, cx, previous, write);
+            }
+            Body::Committed { round, through } if round == self.round && self.opened => {
+                base.committed = base.committed.max(through);
+                cx.emit(Effect::NoteWatermark { watermark: base.committed });
+            }
+            Body::Reserve { round, chunk, spare } if round == self.round && self.opened => {
+                self.reserved = true;
+                cx.emit(Effect::Reserve { chunk, spare });
+            }
+            Body::Unreserve { round, chunk } if round == self.round && self.opened => {
+                cx.emit(Effect::Unreserve { chunk });
+            }
+            Body::ReserveBlocks { round, reservation, blocks, spare } if round == self.round && self.opened => {
+                if base.reserve_blocks(cx, reservation, blocks, spare) {
+                    base.send(cx, self.primary, Body::BlocksReserved { round, reservation, granted: true });
+                }
+            }
+            Body::KeepBlocks { round, wanted } if round == self.round && self.opened => base.keep_blocks(cx, &wanted),
+            Body::Verify { round, scrub, chunk, tree } if round == self.round && self.opened => {
+                cx.emit(Effect::Verify { round: scrub, chunk, tree });
+            }
+            Body::Blocks { round, chunk, live_layer, extent, version: Some(version), data: Some(data) }
+                if round == self.round && self.opened =>
+            {
+                let ticket = base.ticket();
+                cx.emit(Effect::Repair { ticket, chunk, live_layer, version, extent, data });
+            }
+            Body::FetchBlocks { round, chunk, live_layer, extent } if round == self.round && self.opened => {
+                cx.emit(Effect::ReadBlocks { round, chunk, live_layer, extent });
+            }
+            // From another round, or meant for a primary or joiner.
+            Body::Collect { .. }
+            | Body::SumsRequest { .. }
+            | Body::Fix { .. }
+            | Body::Open { .. }
+            | Body::Write { .. }
+            | Body::Committed { .. }
+            | Body::Reserve { .. }
+            | Body::ReserveBlocks { .. }
+            | Body::BlocksReserved { .. }
+            | Body::KeepBlocks { .. }
+            | Body::Unreserve { .. }
+            | Body::Verify { .. }
+            | Body::Verified { .. }
+            | Body::JoinStart { .. }
+            | Body::SyncChunk { .. }
+            | Body::JoinEnd { .. }
+            | Body::WriteAck { .. }
+            | Body::Durable { .. }
+            | Body::Gap { .. }
+            | Body::CannotApply
+            | Body::VersionList { .. }
+            | Body::Sums { .. }
+            | Body::Fixed { .. }
+            | Body::Opened { .. }
+            | Body::ChunkSynced { .. }
+            | Body::JoinReady { .. }
+            | Body::ChunkRefused { .. }
+            | Body::NoSpace
+            | Body::Reserved { .. }
+            | Body::FetchBlocks { .. }
+            | Body::Blocks { .. }
+            | Body::ReturnLeases
+            | Body::Refused => {}
+        }
+    }
+
+    fn on_write<D: Clone>(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        previous: Sequence,
+        write: OrderedWrite<D>,
+    ) {
+        let round = self.round;
+        let sequence = write.version.sequence;
+        if sequence <= self.received {
+            // A resend after a reconnect only needs to be acknowledged again.
+            return base.acknowledge(cx, self.primary, round, self.received);
+        }
+        // S4: a missing write is never skipped.
+        if previous != self.received && !base.injected.is(Bug::AcceptGap) {
+            if self.gap_reported != Some(self.received) {
+                self.gap_reported = Some(self.received);
+                base.send(cx, self.primary, Body::Gap { round, after: self.received });
+            }
+            return;
+        }
+        self.received = sequence;
+        if self.repairing == Some(write.chunk) {
+            self.repairing = None;
+        }
+        base.apply(cx, write);
+        base.acknowledge(cx, self.primary, round, sequence);
+    }
+
+    pub(super) fn on_listed<D: Clone>(
+        &self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        entries: &[ChunkEntry],
+    ) {
+        if round == self.round && !self.opened {
+            send_list(base, cx, self.primary, round, entries);
+        }
+    }
+
+    pub(super) fn round(&self) -> Round {
+        self.round
+    }
+}
+
+/// Replies to `Collect` or `JoinStart` once everything listed is durable, because the primary relies on the list.
+pub(super) fn send_list<D: Clone>(
+    base: &mut ReplicaState<D>,
+    cx: &mut Cx<'_, D>,
+    primary: Member,
+    round: Round,
+    entries: &[ChunkEntry],
+) {
+    let (highest, watermark) = (base.highest(), base.committed);
+    let mut pages = entries.chunks(LIST_PAGE).peekable();
+    if pages.peek().is_none() {
+        let empty = Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false };
+        return base.send_when_durable(cx, primary, empty);
+    }
+    while let Some(page) = pages.next() {
+        let more = pages.peek().is_some();
+        let list = Body::VersionList { round, highest, watermark, entries: page.to_vec(), more };
+        base.send_when_durable(cx, primary, list);
+    }
+}

@@ -1,0 +1,60 @@
+//! Executes the state machine's read effects against the model store.
+
+use pflex_proto::ids::{DeviceId, PgId};
+
+use super::{
+    Data,
+    layers::{in_base_layer, sums},
+};
+use crate::replication::{
+    Effect, Event, Extent, Sums, VerifiedChunk,
+    testing::{injected_bugs::Bug, sim::world::World},
+};
+
+impl World {
+    pub(crate) fn sample(&self, device: DeviceId, pg: PgId, effect: Effect<Data>) -> Event<Data> {
+        let store = &self.nodes[&device].stores[&pg];
+        match effect {
+            Effect::Read { request, chunk, view, extent } => {
+                Event::ReadDone { request, data: store.read(chunk, view.as_deref(), extent) }
+            }
+            Effect::ListVersions { round, above } => Event::Listed { round, entries: store.list(above) },
+            Effect::ReadSums { round, chunk, tree } => Event::SumsRead { round, chunk, sums: sums(store, chunk, tree) },
+            Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
+                Event::DeltaRead { round, chunk, image: store.delta(chunk, &theirs) }
+            }
+            Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
+                let image = store.layered_delta(chunk, &tree, &theirs, self.next.is_multiple_of(2));
+                Event::DeltaRead { round, chunk, image }
+            }
+            Effect::FindUnreadable { round, chunk, tree, extent } => {
+                let blocks = match tree {
+                    None => in_base_layer(store.unreadable(chunk, extent)),
+                    Some(tree) => store.bad_layers(chunk, &tree),
+                };
+                let version = store.version(chunk);
+                Event::UnreadableFound { round, chunk, version, blocks }
+            }
+            Effect::ReadBlocks { round, chunk, live_layer, extent } => {
+                let mut data = match &live_layer.tree {
+                    None => store.read(chunk, None, extent),
+                    Some(_) => store.read_layer(chunk, &live_layer, extent),
+                };
+                if self.planted.is(Bug::RepairUnverified) {
+                    data = data.or_else(|| Some(vec![u64::MAX]));
+                }
+                let version = store.version(chunk);
+                Event::BlocksRead { round, chunk, live_layer, extent, version, data }
+            }
+            Effect::Verify { round, chunk, tree } => {
+                let bad = match &tree {
+                    None => in_base_layer(store.unreadable(chunk, Extent::CHUNK)),
+                    Some(tree) => store.bad_layers(chunk, tree),
+                };
+                let (version, sums) = (store.version(chunk), sums(store, chunk, tree));
+                Event::Verified { round, chunk, verified: VerifiedChunk { version, sums, bad } }
+            }
+            other => panic!("not a store read: {other:?}"),
+        }
+    }
+}

@@ -1,0 +1,486 @@
+//! Formatting and opening. Everything is checked before anything is written: a device that is refused is untouched.
+//!
+//! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of `sds_local.db` -> rows
+//! -> journal replay, which must reach the recorded progress -> consistency. Only then is the incarnation raised and
+//! synced in both superblock copies (S2), and the store may be used.
+//!
+//! A check that shows acknowledged writes to be missing yields [`OpenError::Incomplete`]. The caller decides whether
+//! such a device is refused or reinitialised, because the store cannot know whether it holds the last replica of any
+//! data.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{Arc, atomic::AtomicBool},
+};
+
+use pflex_proto::{
+    codec::{CodecError, Reader},
+    ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, PgId, SdsId},
+    pb::KnownTree,
+};
+
+use super::{
+    Geometry, MetaTable, Store, Superblock,
+    chunk_state::Chunk,
+    error::OpenError,
+    journal::{
+        checkpoint::{Checkpoint, device_row},
+        replay::{Recovered, codec, inconsistent, pg_of_key},
+        ring_buffer::{Position, Ring},
+        rollback_detection::ProgressCounters,
+    },
+    layers::{BlockMapping, slot_allocator::SlotAllocator},
+    meta::{Batch, MetaStore, commit_blocking, pg_configs::PersistedConfig},
+    pg_split::{PoolPgCount, PoolSplits},
+    pg_state::Pg,
+    read::ReadPins,
+    space_allocator::UnitAllocator,
+    types::{ChunkState, PgReport},
+    write_pipeline::Pipeline,
+};
+use crate::device::{Device, FileConfig, FileDevice, Label, LatencyMeter, TimedDevice};
+
+/// Parameters for formatting a device.
+#[derive(Clone, Copy, Debug)]
+pub struct FormatConfig {
+    /// The cluster it will belong to.
+    pub cluster: ClusterId,
+    /// The server it is for.
+    pub sds: SdsId,
+    /// The device's uuid, chosen at random.
+    pub uuid: DeviceUuid,
+    /// Journal size in bytes, rounded up to a valid size. `None` derives it from the device's size.
+    pub journal_bytes: Option<u64>,
+}
+
+/// Parameters for opening a device.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreConfig {
+    /// The cluster of this process.
+    pub cluster: ClusterId,
+    /// The id of this server.
+    pub sds: SdsId,
+    /// The device's newest incarnation registered with the MDM, or 0 if unknown. Files of an older incarnation are
+    /// stale.
+    pub registered: Incarnation,
+    /// The device's journal group count as last reported to the MDM, or 0 if unknown. Files with fewer groups are stale
+    /// (S26).
+    pub journal_groups: u64,
+    /// What to do if the device is incomplete.
+    pub if_incomplete: IfIncomplete,
+}
+
+impl StoreConfig {
+    /// Returns the parameters for a device about which the MDM has reported nothing. An incomplete device is refused.
+    pub const fn new(cluster: ClusterId, sds: SdsId) -> Self {
+        Self { cluster, sds, registered: Incarnation(0), journal_groups: 0, if_incomplete: IfIncomplete::Refuse }
+    }
+}
+
+/// What to do with a device that lacks acknowledged writes ([`OpenError::Incomplete`]).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IfIncomplete {
+    /// Refuse the device and leave it untouched.
+    Refuse,
+    /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (S13).
+    Reinitialize,
+    /// Use the device as it is if it is consistent but stale. An operator has accepted the loss of later writes (S26).
+    AcceptStale,
+}
+
+/// The state that was recovered when a device was opened.
+#[derive(Clone, PartialEq, Debug)]
+pub struct OpenReport {
+    /// The current superblock, with the new incarnation (S2).
+    pub superblock: Superblock,
+    /// The device was incomplete and has been reinitialised, so it joins empty (S13).
+    pub reinitialized: bool,
+    /// Journal groups replayed.
+    pub replayed_groups: u64,
+    /// Every placement group known.
+    pub pgs: Vec<PgReport>,
+    /// The newest configuration of each PG that this device acted in (S19).
+    pub configs: Vec<(PgId, PersistedConfig)>,
+    /// The newest record of each tree with layers (L13).
+    pub trees: Vec<KnownTree>,
+    /// The PG count by which chunks are assigned to PGs, or `None` if not recorded yet.
+    pub pg_count: Option<PoolPgCount>,
+}
+
+impl Store {
+    /// Creates a device's files (see [`FileConfig::default_layout`]) and formats them. `size` is the total size; a block device
+    /// uses its own size instead. On failure the created files are removed.
+    ///
+    /// # Errors
+    /// If the device is already formatted or cannot be created. An existing device is untouched.
+    pub fn format_files(
+        files: &FileConfig,
+        size: u64,
+        preallocate: bool,
+        meta: &dyn MetaStore,
+        config: &FormatConfig,
+    ) -> Result<Superblock, OpenError> {
+        let mut size = size;
+        if files.path.exists() {
+            // The path is a raw block device, or a mistake: check for a superblock before writing.
+            let present = open_device(files)?;
+            match Superblock::read(&present) {
+                Ok(superblock) => return Err(OpenError::AlreadyFormatted { cluster: superblock.cluster }),
+                Err(OpenError::NotFormatted) => size = present.capacity().saturating_sub(Label::TAIL_BYTES),
+                Err(error) => return Err(error),
+            }
+        }
+        let geometry = Geometry::for_size(size, config.journal_bytes.unwrap_or(Geometry::default_journal_bytes(size)))?;
+        let device = FileDevice::create(files, geometry.front_bytes(), geometry.total_bytes(), preallocate)
+            .map_err(|source| OpenError::File { action: "create", path: files.path.clone(), source })?;
+        let formatted = Self::format(&device, geometry, meta, config);
+        if formatted.is_err() {
+            // Leave no partial files. A block device was blank before and still has no superblock.
+            device.remove_files(files);
+        }
+        formatted
+    }
+
+    /// Formats a device whose front part is zeros.
+    ///
+    /// # Errors
+    /// If the device is already formatted or too small, or a write fails.
+    pub fn format(
+        device: &dyn Device,
+        geometry: Geometry,
+        meta: &dyn MetaStore,
+        config: &FormatConfig,
+    ) -> Result<Superblock, OpenError> {
+        match Superblock::read(device) {
+            Err(OpenError::NotFormatted) => {}
+            Ok(superblock) => return Err(OpenError::AlreadyFormatted { cluster: superblock.cluster }),
+            Err(error) => return Err(error),
+        }
+        if device.capacity() < geometry.total_bytes() {
+            return Err(OpenError::TooSmall { bytes: device.capacity(), needed: geometry.total_bytes() });
+        }
+        let superblock = Superblock {
+            sequence: 1,
+            cluster: config.cluster,
+            uuid: config.uuid,
+            device: DeviceId(0),
+            sds: config.sds,
+            generation: 1,
+            incarnation: Incarnation(0),
+            geometry,
+            reinitialized: false,
+            layered: false,
+        };
+        // Write the device row first: a superblock without one would be opened as a reinitialised device.
+        clear_rows(meta, &superblock)?;
+        superblock.write(device)?;
+        Ok(superblock)
+    }
+
+    /// Opens a device by its file paths.
+    ///
+    /// # Errors
+    /// [`OpenError::Busy`] if another process is using the device; otherwise as [`Self::open`].
+    pub fn open_files(
+        files: &FileConfig,
+        meta: Arc<dyn MetaStore>,
+        config: StoreConfig,
+    ) -> Result<(Self, OpenReport), OpenError> {
+        Self::open(Arc::new(open_device(files)?), meta, config)
+    }
+
+    /// Opens a device: replays the journal, then raises the incarnation. Blocks; not for the data thread's loop.
+    ///
+    /// # Errors
+    /// The device is refused and untouched.
+    pub fn open(
+        device: Arc<dyn Device>,
+        meta: Arc<dyn MetaStore>,
+        config: StoreConfig,
+    ) -> Result<(Self, OpenReport), OpenError> {
+        let (mut superblock, recovered) = match Self::recover(device.as_ref(), meta.as_ref(), &config) {
+            Err(OpenError::Incomplete { superblock, .. })
+                if config.if_incomplete == IfIncomplete::Reinitialize || !may_have_data(&superblock, &config) =>
+            {
+                Self::reinitialize(device.as_ref(), meta.as_ref(), *superblock, &config)?
+            }
+            recovered => recovered?,
+        };
+        let configs = load_configs(meta.as_ref(), superblock.uuid)?;
+        let trees = super::meta::snapshot_trees::load(meta.as_ref(), superblock.uuid)?;
+        superblock.sequence += 1;
+        // Exceed every registered incarnation, even when continuing with the files of an earlier one.
+        superblock.incarnation = superblock.incarnation.max(config.registered).next();
+        superblock.write(device.as_ref())?;
+        superblock.complete_label(device.as_ref())?;
+        Self::assemble(device, meta, superblock, recovered, configs, trees)
+    }
+
+    /// Checks the device and recovers its state, without writing.
+    fn recover(
+        device: &dyn Device,
+        meta: &dyn MetaStore,
+        config: &StoreConfig,
+    ) -> Result<(Superblock, Recovered), OpenError> {
+        let superblock = Superblock::read(device)?;
+        check_cluster_and_size(device, &superblock, config)?;
+        let incomplete = |what| OpenError::Incomplete { superblock: Box::new(superblock), what };
+        let row = device_row_of(meta, &superblock)?;
+        if row.is_none() && superblock.sds != config.sds {
+            // The device has no row in this server's database and was formatted for another server.
+            return Err(OpenError::OtherServer { found: superblock.sds, expected: config.sds });
+        }
+        let id = superblock.device;
+        let may_be_older = config.if_incomplete == IfIncomplete::AcceptStale;
+        if superblock.incarnation < config.registered && !may_be_older {
+            return Err(incomplete(format!(
+                "its files are outdated and lack acknowledged writes: they are from incarnation {}, but device \
+                     {id} last registered incarnation {}; restore the newer files if they exist",
+                superblock.incarnation, config.registered
+            )));
+        }
+        let Some(row) = row else {
+            return Err(incomplete(format!(
+                "sds_local.db has no record of device {id}; check that the server's data directory is mounted"
+            )));
+        };
+        if row.generation != superblock.generation {
+            return Err(incomplete(format!(
+                "sds_local.db in the server's data directory has generation {} of device {id}, but the device \
+                     has {}: one of them is older; restore the newer one",
+                row.generation, superblock.generation
+            )));
+        }
+        let recovered = Recovered::load(device, meta, &superblock, row.tail, row.splits)?;
+        if recovered.head.sequence < config.journal_groups && !may_be_older {
+            return Err(incomplete(format!(
+                "its files are outdated and lack acknowledged writes: the journal of device {id} ends at group \
+                     {}, but the MDM recorded group {}; restore the newer files if they exist",
+                recovered.head.sequence, config.journal_groups
+            )));
+        }
+        Ok((superblock, recovered))
+    }
+
+    /// Reinitialises a device under a new generation, which invalidates the old journal. The device row is written
+    /// before the superblock, so a crash in between leaves the device incomplete again.
+    fn reinitialize(
+        device: &dyn Device,
+        meta: &dyn MetaStore,
+        mut superblock: Superblock,
+        config: &StoreConfig,
+    ) -> Result<(Superblock, Recovered), OpenError> {
+        check_cluster_and_size(device, &superblock, config)?;
+        let generation = device_row_of(meta, &superblock)?.map_or(0, |row| row.generation);
+        superblock.generation = superblock.generation.max(generation) + 1;
+        superblock.incarnation = superblock.incarnation.max(config.registered);
+        superblock.reinitialized = true;
+        clear_rows(meta, &superblock)?;
+        let recovered = Recovered::load(device, meta, &superblock, Position::START, PoolSplits::default())?;
+        Ok((superblock, recovered))
+    }
+
+    fn assemble(
+        device: Arc<dyn Device>,
+        meta: Arc<dyn MetaStore>,
+        superblock: Superblock,
+        recovered: Recovered,
+        configs: Vec<(PgId, PersistedConfig)>,
+        trees: Vec<KnownTree>,
+    ) -> Result<(Self, OpenReport), OpenError> {
+        let Recovered { chunks, pgs, splits, dirty, tail, head, next_record, groups, progress } = recovered;
+        let layers = chunks.values().filter_map(|(_, stable)| stable.layers.as_ref()).flat_map(|layers| &layers.all);
+        let (packed, packed_units) =
+            SlotAllocator::new(layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot))
+                .map_err(|slot| inconsistent(format!("{slot:?} is used twice")))?;
+        let used = chunks.values().filter_map(|(_, stable)| stable.unit).chain(packed_units);
+        let space = UnitAllocator::new(superblock.geometry.units, device.is_thin(), used)
+            .map_err(|unit| inconsistent(format!("{unit:?} is used twice or outside the device")))?;
+        let (sender, events) = Self::events();
+        let (device, meter) = TimedDevice::new(device);
+        let pgs: BTreeMap<_, _> = pgs.into_iter().map(|(id, (record, table))| (id, Pg::new(record, table))).collect();
+        let mut store = Self {
+            device,
+            meter,
+            meta,
+            superblock,
+            chunks: BTreeMap::new(),
+            pgs,
+            splits,
+            space,
+            packed,
+            layers: chunks.values().map(|(_, stable)| stable.layers()).sum(),
+            moving: 0,
+            ring: Ring::new(&superblock.geometry, tail, head),
+            dirty,
+            dirty_watermarks: BTreeSet::new(),
+            pipeline: Pipeline::new(next_record, head),
+            checkpoint: Checkpoint::default(),
+            progress: ProgressCounters::resume(progress),
+            readers: ReadPins::default(),
+            events,
+            sender,
+            awaits_readers: Arc::new(AtomicBool::new(false)),
+            poison: None,
+            poison_reported: false,
+        };
+        for (id, (pg, stable)) in chunks {
+            let chunk = Chunk::new(pg, stable);
+            store.pgs.entry(pg).or_default().reindex(id, ChunkState::Absent, chunk.state());
+            store.chunks.insert(id, Box::new(chunk));
+        }
+        let pgs = store.pgs.iter().map(|(id, pg)| pg_report(*id, pg)).collect();
+        let pg_count = store.pg_count();
+        let reinitialized = superblock.reinitialized;
+        Ok((store, OpenReport { superblock, reinitialized, replayed_groups: groups, pgs, configs, trees, pg_count }))
+    }
+
+    /// Returns the stored state of a PG, or `None` if the store does not have the PG.
+    pub fn report(&self, pg: PgId) -> Option<PgReport> {
+        self.pgs.get(&pg).map(|entry| pg_report(pg, entry))
+    }
+
+    /// Switches the device to `io_uring`; see [`Device::with_uring`]. The store must stay on this thread.
+    ///
+    /// # Errors
+    /// When the kernel refuses `io_uring`. The store keeps using the device's IO threads.
+    pub fn use_uring(&mut self) -> io::Result<()> {
+        self.device = Arc::clone(&self.device).with_uring()?;
+        Ok(())
+    }
+
+    /// Returns the device's latency meter.
+    pub fn meter(&self) -> Arc<LatencyMeter> {
+        Arc::clone(&self.meter)
+    }
+
+    /// Returns the current superblock.
+    pub const fn superblock(&self) -> &Superblock {
+        &self.superblock
+    }
+
+    /// Records that the MDM has registered this incarnation and knows of any reinitialisation: stores the assigned id
+    /// and clears `reinitialized`. Blocks for two small durable writes if the superblock changes, which is rare.
+    ///
+    /// # Errors
+    /// When writing fails; the store is out of service then.
+    pub fn mark_registered(&mut self, device: DeviceId) -> Result<(), OpenError> {
+        if self.superblock.device == device && !self.superblock.reinitialized {
+            return Ok(());
+        }
+        self.change_superblock(Superblock { device, reinitialized: false, ..self.superblock })
+    }
+
+    /// Upgrades the superblock to the layered format, so that earlier builds refuse the device instead of reading only
+    /// layer 0. Blocks like [`Self::mark_registered`], once per device. The first change above layer 0 triggers it, because
+    /// a joining replica can receive such writes before it learns of any snapshot.
+    pub(super) fn allow_layers(&mut self) -> Result<(), OpenError> {
+        if self.superblock.layered {
+            return Ok(());
+        }
+        self.change_superblock(Superblock { layered: true, ..self.superblock })
+    }
+
+    fn change_superblock(&mut self, superblock: Superblock) -> Result<(), OpenError> {
+        let superblock = Superblock { sequence: self.superblock.sequence + 1, ..superblock };
+        if let Err(error) = superblock.write(self.device.as_ref()) {
+            self.fail("writing the superblock", io::Error::other(error.to_string()));
+            return Err(error);
+        }
+        self.superblock = superblock;
+        Ok(())
+    }
+}
+
+/// Reads a device's superblock without opening the store.
+///
+/// # Errors
+/// As [`Store::open`] for superblocks.
+pub fn inspect(files: &FileConfig) -> Result<Superblock, OpenError> {
+    Superblock::read(&open_device(files)?)
+}
+
+fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
+    FileDevice::open(files).map_err(|source| {
+        // Name the file that is missing. A device without its journal file is the likelier accident.
+        let missing = files.journal_path.as_ref().filter(|path| files.path.exists() && !path.exists());
+        let path = missing.unwrap_or(&files.path).clone();
+        match source.kind() {
+            io::ErrorKind::WouldBlock => OpenError::Busy { path },
+            _ => OpenError::File { action: "open", path, source },
+        }
+    })
+}
+
+/// Checks that the device belongs to this cluster and is as large as its superblock says.
+fn check_cluster_and_size(device: &dyn Device, superblock: &Superblock, config: &StoreConfig) -> Result<(), OpenError> {
+    if superblock.cluster != config.cluster {
+        return Err(OpenError::OtherCluster { found: superblock.cluster, expected: config.cluster });
+    }
+    let needed = superblock.geometry.total_bytes();
+    if device.capacity() < needed {
+        return Err(OpenError::TooSmall { bytes: device.capacity(), needed });
+    }
+    Ok(())
+}
+
+/// Whether a device may hold acknowledged writes: it has registered, and was not reinitialised since.
+fn may_have_data(superblock: &Superblock, config: &StoreConfig) -> bool {
+    (superblock.device != DeviceId(0) || config.registered != Incarnation(0)) && !superblock.reinitialized
+}
+
+fn device_row_of(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Option<DeviceRow>, OpenError> {
+    let row = meta.rows(superblock.uuid, MetaTable::Devices)?.pop();
+    row.map(|(_, row)| decode_device_row(&row)).transpose().map_err(codec("device row"))
+}
+
+fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenError> {
+    let mut batch = Batch::default();
+    for table in MetaTable::ALL {
+        for (key, _) in meta.rows(superblock.uuid, table)? {
+            batch.rows.push((table, key, None));
+        }
+    }
+    let row = device_row(superblock.generation, Position::START, &PoolSplits::default());
+    batch.rows.push((MetaTable::Devices, Vec::new(), Some(row)));
+    Ok(commit_blocking(meta, superblock.uuid, batch)?)
+}
+
+struct DeviceRow {
+    generation: u64,
+    tail: Position,
+    splits: PoolSplits,
+}
+
+fn decode_device_row(row: &[u8]) -> Result<DeviceRow, CodecError> {
+    let mut reader = Reader::new(row);
+    let format: u8 = reader.get()?;
+    let generation = reader.get()?;
+    let tail = Position { lsn: reader.get()?, sequence: reader.get()? };
+    let splits = PoolSplits::decode(format, &mut reader)?;
+    reader.finish()?;
+    Ok(DeviceRow { generation, tail, splits })
+}
+
+fn load_configs(meta: &dyn MetaStore, uuid: DeviceUuid) -> Result<Vec<(PgId, PersistedConfig)>, OpenError> {
+    let rows = meta.rows(uuid, MetaTable::Configs)?.into_iter();
+    rows.map(|(key, row)| {
+        let pg = pg_of_key(&key).ok_or_else(|| inconsistent(format!("configuration key {key:?}")))?;
+        Ok((pg, PersistedConfig::decode_row(&row).map_err(codec("configuration row"))?))
+    })
+    .collect()
+}
+
+fn pg_report(id: PgId, pg: &Pg) -> PgReport {
+    let (watermark, volatility) = pg.visible.watermark();
+    PgReport {
+        pg: id,
+        watermark,
+        volatility,
+        highest: pg.visible.highest(),
+        operations: pg.visible.snapshot(),
+        chunks: pg.chunks() as u64,
+        unsynced: pg.unsynced().len() as u64,
+    }
+}

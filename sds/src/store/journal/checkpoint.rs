@@ -1,0 +1,397 @@
+//! Checkpoints: write journaled changes back to the data area and `sds_local.db`, then free ring space (S13).
+//!
+//! One round: capture durable state, oldest first -> write its blocks -> sync -> commit the rows and the new tail in
+//! one synced batch -> drop the blocks from memory and advance the tail. A crash before the commit leaves the old rows
+//! and the whole journal, so replay restores every torn block.
+//!
+//! Incremental: each round handles a bounded amount, so rounds are short and IO continues alongside.
+//!
+//! Lazy: a waiting block or its neighbours are often written again, and those writes then coalesce. So rounds run only
+//! while more than half of the ring is used. The rest is written back while the device is idle, so that a burst finds
+//! an empty ring and a restart has little to replay.
+//!
+//! Paced: a journal write queues behind earlier disk writes. So a round submits one slice of its blocks at a time, and
+//! the next when that slice has completed. Slices grow only when the ring is nearly full.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+};
+
+use bytes::Bytes;
+use pflex_proto::{codec::Wire, geometry::BLOCK_SIZE, ids::ChunkId};
+
+use super::{
+    record::UnitId,
+    ring_buffer::{MAX_GROUP_BYTES, Position},
+};
+use crate::{
+    device::{Op, Outcome},
+    store::{
+        DirtyKey, MetaTable, Store,
+        block_bitmap::BlockSet,
+        chunk_state::{self, Stable},
+        layers::{BlockMapping, BlockSlot, Layer},
+        meta::Batch,
+        pg_split::PoolSplits,
+        pg_state,
+        write_pipeline::Event,
+    },
+};
+
+/// Data limit of one round. A round has one flush and one commit.
+const ROUND_BYTES: usize = 8 << 20;
+/// Row limit of one round. Bounds the batch (1.1 KiB per row) and the capture time on the data thread.
+const ROUND_KEYS: usize = 2048;
+/// Blocks of one slice while the ring has room: about a millisecond of a solid-state disk's time.
+const SLICE_BLOCKS: usize = 64;
+
+/// Checkpoint scheduling state and the round in progress.
+#[derive(Default)]
+pub(crate) struct Checkpoint {
+    started: u64,
+    completed: u64,
+    active: Option<ActiveRound>,
+    /// While set, a round starts only if a change is waiting for ring space, which only a checkpoint can free.
+    paused: bool,
+    /// A change is waiting for ring space.
+    requested: bool,
+    /// The store is closing: write back everything, however little.
+    forced: bool,
+    /// The device is idle: run rounds until the ring is nearly empty.
+    idle: bool,
+    /// The next record number at the last idle check (`housekeeping`).
+    seen: u64,
+}
+
+struct ActiveRound {
+    writes: VecDeque<BlockWrite>,
+    /// All blocks that this round writes; kept until the round ends.
+    writing: BTreeMap<UnitId, BlockSet>,
+    /// A slice of writes is in flight.
+    in_flight: bool,
+    stage: RoundStage,
+    rows: Batch,
+    captured: Vec<(ChunkId, Vec<(u16, u64)>)>,
+    /// Like `captured`, for layers above 0: each slot written, with the number of the record that supplied its data.
+    slots: Vec<(ChunkId, Vec<(BlockSlot, u64)>)>,
+    tail: Position,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoundStage {
+    Writing,
+    WaitingForSync,
+    Syncing,
+    Committing,
+}
+
+/// A write of contiguous blocks in one unit.
+struct BlockWrite {
+    unit: UnitId,
+    first: u16,
+    data: Vec<Bytes>,
+}
+
+impl Checkpoint {
+    pub(crate) const fn request(&mut self) {
+        self.requested = true;
+    }
+
+    pub(crate) const fn set_paused(&mut self, held: bool) {
+        self.paused = held;
+    }
+
+    pub(crate) const fn set_forced(&mut self) {
+        self.forced = true;
+    }
+
+    pub(crate) const fn is_active(&self) -> bool {
+        self.active.is_some()
+    }
+
+    /// Whether a round's metadata commit is in flight.
+    #[cfg(test)]
+    pub(crate) fn is_committing(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| active.stage == RoundStage::Committing)
+    }
+
+    /// Returns the number of completed rounds.
+    pub(crate) const fn completed(&self) -> u64 {
+        self.completed
+    }
+
+    /// Returns the value that `completed` has once the round in progress, if any, has finished.
+    pub(crate) const fn current_round(&self) -> u64 {
+        self.started
+    }
+
+    pub(crate) fn is_writing(&self, unit: UnitId, blocks: &BlockSet) -> bool {
+        self.active.as_ref().and_then(|active| active.writing.get(&unit)).is_some_and(|set| set.intersects(blocks))
+    }
+
+    pub(crate) const fn written(&mut self) {
+        if let Some(active) = &mut self.active {
+            active.in_flight = false;
+        }
+    }
+
+    pub(crate) fn wants_sync(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| active.stage == RoundStage::WaitingForSync)
+    }
+
+    pub(crate) const fn sync_started(&mut self) {
+        if let Some(active) = &mut self.active {
+            active.stage = RoundStage::Syncing;
+        }
+    }
+
+    const fn is_urgent(&self) -> bool {
+        self.requested || self.forced || self.idle
+    }
+
+    /// Returns the slice size, which grows as the ring fills. Client writes block at 13/16 of the ring, counting the
+    /// space kept for one maximum-size journal group.
+    const fn slice_blocks(&self, used: u64, ring_bytes: u64) -> usize {
+        match (used + MAX_GROUP_BYTES as u64) * 16 / ring_bytes {
+            _ if self.is_urgent() => 16 * SLICE_BLOCKS,
+            ..=10 => SLICE_BLOCKS,
+            11 => 2 * SLICE_BLOCKS,
+            12.. => 8 * SLICE_BLOCKS,
+        }
+    }
+}
+
+impl Store {
+    /// Periodic housekeeping; the owner calls it about once a second. Records the journal position in `sds_local.db`.
+    /// If nothing was written since the last call, also persists watermarks and starts draining the ring.
+    pub fn housekeeping(&mut self) {
+        let written = self.pipeline.records();
+        self.checkpoint.idle = self.checkpoint.seen == written;
+        self.checkpoint.seen = written;
+        if self.checkpoint.idle {
+            self.persist_watermarks();
+        }
+        // Does nothing if `persist_watermarks` just committed a batch, because every batch records the journal position.
+        self.record_journal_progress();
+        self.advance();
+    }
+
+    /// Starts a round if one is due, and advances the round in progress.
+    pub(in crate::store) fn advance_checkpoint(&mut self) {
+        if self.checkpoint.active.is_none() {
+            self.start_checkpoint();
+        }
+        let slice_blocks = self.checkpoint.slice_blocks(self.ring.used(), self.ring.bytes());
+        let Some(active) = &mut self.checkpoint.active else { return };
+        if active.stage != RoundStage::Writing {
+            return;
+        }
+        if !active.in_flight {
+            let (mut writes, mut total) = (Vec::new(), 0);
+            for _ in 0..active.writes.len() {
+                if total >= slice_blocks {
+                    break;
+                }
+                let Some(write) = active.writes.pop_front() else { break };
+                let mut blocks = BlockSet::default();
+                (write.first..).take(write.data.len()).for_each(|block| blocks.insert(block));
+                if self.readers.is_pinned(write.unit, Some(&blocks), &self.awaits_readers) {
+                    // A read that started before these blocks were overwritten is still in flight. Retry on its
+                    // completion event.
+                    active.writes.push_back(write);
+                    continue;
+                }
+                total += write.data.len();
+                let unit = self.superblock.geometry.unit_offset(write.unit.0);
+                writes.push((unit + u64::from(write.first) * u64::from(BLOCK_SIZE), write.data));
+            }
+            if !writes.is_empty() {
+                active.in_flight = true;
+                let sender = self.sender.clone();
+                let done = move |outcome: Outcome| drop(sender.send(Event::CheckpointWritten(outcome.map(drop))));
+                self.device.submit(Op::WriteMany { writes }, Box::new(done));
+            }
+        }
+        if active.writes.is_empty() && !active.in_flight {
+            if active.writing.is_empty() {
+                self.commit_checkpoint();
+            } else {
+                active.stage = RoundStage::WaitingForSync;
+            }
+        }
+    }
+
+    fn start_checkpoint(&mut self) {
+        let (used, bytes) = (self.ring.used(), self.ring.bytes());
+        let checkpoint = &mut self.checkpoint;
+        checkpoint.idle &= used > bytes / 64;
+        let due = checkpoint.is_urgent() || used > bytes / 2;
+        let held = self.checkpoint.paused && !self.pipeline.has_waiting();
+        if !due || held || self.dirty.is_empty() {
+            return;
+        }
+        self.checkpoint.requested = false;
+        let mut active = ActiveRound {
+            writes: VecDeque::new(),
+            writing: BTreeMap::new(),
+            in_flight: false,
+            stage: RoundStage::Writing,
+            rows: Batch::default(),
+            captured: Vec::new(),
+            slots: Vec::new(),
+            tail: self.ring.tail,
+        };
+        let mut bytes = 0;
+        for _ in 0..ROUND_KEYS {
+            if bytes >= ROUND_BYTES {
+                break;
+            }
+            match self.dirty.pop_oldest() {
+                Some(DirtyKey::Pg(id)) => {
+                    let row = self.pgs.get(&id).map(|pg| persisted(pg).encode_row(pg.record));
+                    active.rows.rows.push((MetaTable::Pgs, pg_state::row_key(id), row));
+                }
+                Some(DirtyKey::Chunk(id)) => {
+                    let chunk = self.chunks.get(&id).filter(|chunk| chunk.stable.exists);
+                    let row = chunk.map(|chunk| chunk.stable.encode_row(chunk.pg));
+                    active.rows.rows.push((MetaTable::Chunks, chunk_state::row_key(id), row));
+                    if let Some(chunk) = chunk {
+                        bytes += active.capture(id, &chunk.stable) + active.capture_layers(id, &chunk.stable);
+                    }
+                }
+                None => break,
+            }
+        }
+        self.checkpoint.started += 1;
+        self.checkpoint.active = Some(active);
+    }
+
+    /// Commits the round's rows and the new journal tail. All captured blocks must be durable in the data area.
+    pub(in crate::store) fn commit_checkpoint(&mut self) {
+        let Some(active) = &mut self.checkpoint.active else { return };
+        active.stage = RoundStage::Committing;
+        // Keep the journal groups of rows that were not captured or have changed since.
+        active.tail = self.dirty.oldest().map_or(self.pipeline.folded, |oldest| oldest.min(self.pipeline.folded));
+        let mut rows = mem::take(&mut active.rows);
+        let row = device_row(self.superblock.generation, active.tail, &self.splits);
+        rows.rows.push((MetaTable::Devices, Vec::new(), Some(row)));
+        let sender = self.sender.clone();
+        let done = move |result| drop(sender.send(Event::MetaCommitted(result)));
+        self.commit(rows, Box::new(done));
+    }
+
+    pub(in crate::store) fn checkpoint_committed(&mut self) {
+        let Some(active) = self.checkpoint.active.take() else { return };
+        for (id, blocks) in active.captured {
+            let Some(chunk) = self.chunks.get_mut(&id) else { continue };
+            for (block, record) in blocks {
+                // Keep a block that was rewritten after the capture: its newer bytes are not in the unit yet.
+                if chunk.stable.overlay.get(&block).is_some_and(|dirty| dirty.record == record) {
+                    chunk.stable.overlay.remove(&block);
+                }
+            }
+            chunk.shrink_to_fit();
+        }
+        for (id, slots) in active.slots {
+            let Some(layers) = self.chunks.get_mut(&id).and_then(|chunk| chunk.stable.layers.as_mut()) else {
+                continue;
+            };
+            for (slot, record) in slots {
+                if layers.overlay.get(&slot).is_some_and(|dirty| dirty.record == record) {
+                    layers.overlay.remove(&slot);
+                }
+            }
+            layers.shrink_to_fit();
+        }
+        self.ring.tail = active.tail;
+        self.checkpoint.completed = self.checkpoint.started;
+    }
+}
+
+impl ActiveRound {
+    /// Adds a chunk's journaled layer 0 blocks to the round. Returns their size in bytes.
+    fn capture(&mut self, id: ChunkId, stable: &Stable) -> usize {
+        let Some(unit) = stable.unit else { return 0 };
+        if stable.overlay.is_empty() {
+            return 0;
+        }
+        let writing = self.writing.entry(unit).or_default();
+        let mut current: Option<BlockWrite> = None;
+        for (&block, dirty) in &stable.overlay {
+            writing.insert(block);
+            match &mut current {
+                Some(write) if usize::from(block - write.first) == write.data.len() => {
+                    write.data.push(dirty.data.clone())
+                }
+                _ => {
+                    let next = BlockWrite { unit, first: block, data: vec![dirty.data.clone()] };
+                    self.writes.extend(current.replace(next));
+                }
+            }
+        }
+        self.writes.extend(current);
+        self.captured.push((id, stable.overlay.iter().map(|(block, dirty)| (*block, dirty.record)).collect()));
+        stable.overlay.len() * BLOCK_SIZE as usize
+    }
+
+    /// Like `capture`, for layers above 0. The returned size includes the layers' part of the row, which may be large.
+    fn capture_layers(&mut self, id: ChunkId, stable: &Stable) -> usize {
+        let Some(layers) = &stable.layers else { return 0 };
+        #[cfg(test)]
+        if crate::store::tests::is_planted(crate::store::tests::Bug::SkipSlots) {
+            return 0;
+        }
+        let mut current: Option<BlockWrite> = None;
+        for (slot, dirty) in &layers.overlay {
+            self.writing.entry(slot.unit).or_default().insert(slot.at.into());
+            match &mut current {
+                Some(write)
+                    if write.unit == slot.unit
+                        && usize::from(write.first) + write.data.len() == usize::from(slot.at) =>
+                {
+                    write.data.push(dirty.data.clone());
+                }
+                _ => {
+                    let next = BlockWrite { unit: slot.unit, first: slot.at.into(), data: vec![dirty.data.clone()] };
+                    self.writes.extend(current.replace(next));
+                }
+            }
+        }
+        self.writes.extend(current);
+        if !layers.overlay.is_empty() {
+            self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
+        }
+        let held: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
+        layers.overlay.len() * BLOCK_SIZE as usize
+            + held * size_of::<BlockMapping>()
+            + layers.all.len() * size_of::<Layer>()
+    }
+}
+
+/// Encodes the device row: format u8, generation u64, tail lsn u64, tail sequence u64. Format 2 appends one
+/// [`crate::store::pg_split::Sorted`] (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
+pub(crate) fn device_row(generation: u64, tail: Position, sorted: &PoolSplits) -> Vec<u8> {
+    let mut end = Vec::new();
+    let mut out = vec![sorted.encode(&mut end)];
+    generation.encode(&mut out);
+    tail.lsn.encode(&mut out);
+    tail.sequence.encode(&mut out);
+    out.extend(end);
+    out
+}
+
+#[cfg(not(test))]
+pub(crate) const fn persisted(pg: &pg_state::Pg) -> &pg_state::Operations {
+    &pg.durable
+}
+
+/// Test variant, with a planted bug that the crash test must find.
+#[cfg(test)]
+pub(crate) fn persisted(pg: &pg_state::Pg) -> &pg_state::Operations {
+    if crate::store::tests::is_planted(crate::store::tests::Bug::PersistVisibleOperations) {
+        &pg.visible
+    } else {
+        &pg.durable
+    }
+}

@@ -1,0 +1,7 @@
+//! The write-ahead journal: its ring and records, checkpoints, replay at open, and rollback detection (S13).
+
+pub(super) mod checkpoint;
+pub(super) mod record;
+pub(super) mod replay;
+pub(super) mod ring_buffer;
+pub(super) mod rollback_detection;

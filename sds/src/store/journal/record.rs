@@ -1,0 +1,367 @@
+//! Journal records. Each is one atomic change of one chunk stack or one PG.
+//!
+//! The same value serves as the pending change in memory, is encoded into a journal group, and is applied by replay.
+//! Encoding, little-endian: length u32, kind u8, placed u8, pg 8, chunk 20, version 16, unit u32, watermark u64,
+//! volatility u64; then three lists, each after a u32 count: runs (first u16, count u16, has data u8, checksums),
+//! operations, low-water marks; then the data of all runs, unless `placed` says that it was written directly to the
+//! data area.
+//!
+//! A record that changes layers above 0 has `HAS_UPPER_LAYERS` set in its kind, and three more counted lists before the data: runs
+//! (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from u32, into
+//! u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
+
+use bytes::Bytes;
+use pflex_proto::{
+    codec::{CodecError, Reader, Wire},
+    geometry::BLOCKS_PER_CHUNK,
+    ids::{ChunkId, LayerId, PgId, Sequence, Version, VolatilityId},
+    tree::Merge,
+};
+
+use crate::store::{
+    layers::BlockSlot,
+    types::{BlockRange, Client, LayerRun, Operation, OperationSnapshot, Run},
+};
+
+/// Index of a unit: a 1 MiB extent of the data area.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct UnitId(pub(crate) u32);
+
+/// Runs of at least this many blocks (64 KiB) are written directly to the data area if their target is unreferenced.
+/// For smaller runs, one sequential journal write beats a random write and a flush.
+pub(crate) const LARGE_BLOCKS: usize = 16;
+const NO_UNIT: u32 = u32::MAX;
+/// Flag in the kind byte of a record that has [`UpperChanges`].
+const HAS_UPPER_LAYERS: u8 = 0x40;
+/// Maximum operation ids in one record: 2,048 clients with 32 in flight each.
+pub(crate) const MAX_OPERATIONS: usize = 1 << 16;
+
+/// What a record does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    /// An ordered write: runs, version and operation id (S4, S7).
+    Write = 1,
+    /// Reconciliation of a chunk: runs, version and all of its operation ids (S1).
+    Fix = 2,
+    /// Changes blocks but not the version: resync, repair, merge or compaction.
+    Blocks = 3,
+    /// The chunk matches no version until `SetVersion` (S10).
+    MarkUnsynced = 4,
+    /// The chunk is synced, at this version.
+    SetVersion = 5,
+    /// Removes the chunk and its operation ids, without a tombstone.
+    Remove = 6,
+    /// Replaces the operation table and the watermark. The record's version holds the highest sequence assigned (S25).
+    ReplaceOperations = 7,
+    /// Removes the PG's remaining state after its chunks were removed.
+    DropPg = 8,
+}
+
+impl Kind {
+    const ALL: [Self; 8] = [
+        Self::Write,
+        Self::Fix,
+        Self::Blocks,
+        Self::MarkUnsynced,
+        Self::SetVersion,
+        Self::Remove,
+        Self::ReplaceOperations,
+        Self::DropPg,
+    ];
+
+    /// Whether it changes one chunk; the others change a placement group.
+    pub(crate) const fn is_chunk_change(self) -> bool {
+        !matches!(self, Self::ReplaceOperations | Self::DropPg)
+    }
+}
+
+/// One atomic change, as it is held in memory and written to the journal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) kind: Kind,
+    pub(crate) pg: PgId,
+    pub(crate) chunk: ChunkId,
+    pub(crate) version: Version,
+    /// The unit the chunk gets if it has none when this is applied.
+    pub(crate) unit: Option<UnitId>,
+    pub(crate) watermark: Sequence,
+    pub(crate) volatility: VolatilityId,
+    pub(crate) runs: Vec<Run>,
+    pub(crate) operations: OperationSnapshot,
+    /// Changes to layers above 0. Boxed because few records have any.
+    pub(crate) upper: Option<Box<UpperChanges>>,
+}
+
+/// What a record changes in layers above 0.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub(crate) struct UpperChanges {
+    pub(crate) runs: Vec<LayerRun>,
+    /// The slot of each data block in `runs`, in order.
+    pub(crate) slots: Vec<BlockSlot>,
+    /// Applied before `runs`.
+    pub(crate) merges: Vec<Merge>,
+    /// The slots are newly allocated and contiguous, which allows a direct write. Not journaled, because replay does
+    /// not need it.
+    pub(crate) is_contiguous: bool,
+}
+
+impl UpperChanges {
+    /// Returns the number of blocks with data.
+    pub(crate) fn blocks(&self) -> usize {
+        self.runs.iter().map(|change| change.run.checksums.len()).sum()
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        let runs: usize = self.runs.iter().map(|change| 4 + 2 + 2 + 1 + 4 + 4 * change.run.checksums.len()).sum();
+        3 * 4 + runs + 5 * self.blocks() + 10 * self.merges.len()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        (self.runs.len() as u32).encode(out);
+        for LayerRun { layer, run, is_zero_marker } in &self.runs {
+            layer.encode(out);
+            run.blocks.first().encode(out);
+            run.blocks.count().encode(out);
+            out.push(if run.data.is_some() { DATA } else { u8::from(*is_zero_marker) });
+            run.checksums.encode(out);
+        }
+        (self.slots.len() as u32).encode(out);
+        for slot in &self.slots {
+            slot.unit.0.encode(out);
+            out.push(slot.at);
+        }
+        (self.merges.len() as u32).encode(out);
+        for merge in &self.merges {
+            merge.from.encode(out);
+            merge.into.map_or(NO_LAYER, |into| into.0).encode(out);
+            merge.end.encode(out);
+        }
+    }
+
+    /// Decodes everything but the runs' data. Also returns, for each run, whether it has data.
+    fn decode(reader: &mut Reader<'_>) -> Result<(Self, Vec<bool>), CodecError> {
+        let (mut above, mut has_data) = (Self::default(), Vec::new());
+        for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
+            let (layer, first, count, what): (LayerId, u16, u16, u8) =
+                (reader.get()?, reader.get()?, reader.get()?, reader.get()?);
+            let run =
+                Run { blocks: range(first, count)?, data: None, checksums: reader.list(BLOCKS_PER_CHUNK as usize)? };
+            above.runs.push(LayerRun { layer, run, is_zero_marker: what == 1 });
+            has_data.push(what == DATA);
+        }
+        for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
+            above.slots.push(BlockSlot { unit: UnitId(reader.get()?), at: reader.get()? });
+        }
+        if above.slots.len() != above.blocks() {
+            return Err(CodecError::BadTag { what: "number of block slots", value: above.slots.len() as u64 });
+        }
+        for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
+            let (from, into, end): (LayerId, u32, u16) = (reader.get()?, reader.get()?, reader.get()?);
+            above.merges.push(Merge { from, into: (into != NO_LAYER).then_some(LayerId(into)), end });
+        }
+        Ok((above, has_data))
+    }
+}
+
+/// Content tag of a run in [`UpperChanges`] that has data. Tag 1 means zero markers, and tag 0 unmaps the blocks.
+const DATA: u8 = 2;
+const NO_LAYER: u32 = u32::MAX;
+/// Decoding limit for each list in `UpperChanges`; more entries than fit into a journal group.
+const MAX_LAYER_RUNS: usize = 1 << 20;
+
+fn range(first: u16, count: u16) -> Result<BlockRange, CodecError> {
+    let value = u64::from(first) << 16 | u64::from(count);
+    BlockRange::new(first, count).ok_or(CodecError::BadTag { what: "block range", value })
+}
+
+impl Record {
+    /// Creates an empty record for the caller to fill in.
+    pub(crate) fn new(kind: Kind, pg: PgId, chunk: ChunkId) -> Self {
+        Self {
+            kind,
+            pg,
+            chunk,
+            version: Version::ZERO,
+            unit: None,
+            watermark: Sequence(0),
+            volatility: VolatilityId(0),
+            runs: Vec::new(),
+            operations: OperationSnapshot::default(),
+            upper: None,
+        }
+    }
+
+    /// Whether it makes the whole chunk zeros and so frees its unit.
+    pub(crate) fn empties_chunk(&self) -> bool {
+        self.kind == Kind::Remove || self.runs.iter().any(|run| run.blocks.is_whole() && run.data.is_none())
+    }
+
+    /// Returns the record's run if it is the only one and large enough for a direct write to the data area.
+    pub(crate) fn large_run(&self) -> Option<&Run> {
+        let run = match (self.runs.as_slice(), &self.upper) {
+            ([run], None) => run,
+            ([], Some(above)) if above.is_contiguous => &above.runs.first()?.run,
+            _ => return None,
+        };
+        (run.data.is_some() && usize::from(run.blocks.count()) >= LARGE_BLOCKS).then_some(run)
+    }
+
+    /// Whether the record merges layer 0 away, which turns its unit into a packed unit.
+    pub(crate) fn merges_base_layer(&self) -> bool {
+        self.upper.as_ref().is_some_and(|above| above.merges.iter().any(|merge| merge.from == LayerId(0)))
+    }
+
+    /// Whether the record writes data to layer 0, which then needs a unit.
+    pub(crate) fn has_data(&self) -> bool {
+        self.runs.iter().any(|run| run.data.is_some())
+    }
+
+    /// Returns the encoded size, which includes the runs' data unless `placed`.
+    pub(crate) fn encoded_bytes(&self, placed: bool) -> usize {
+        let data: usize = if placed { 0 } else { self.data().map(Bytes::len).sum() };
+        let runs: usize = self.runs.iter().map(|run| 2 + 2 + 1 + 4 + 4 * run.checksums.len()).sum();
+        FIXED_BYTES
+            + data
+            + runs
+            + OPERATION_BYTES * self.operations.entries.len()
+            + 20 * self.operations.low_waters.len()
+            + self.upper.as_ref().map_or(0, |above| above.encoded_bytes())
+    }
+
+    /// Appends everything but the runs' bytes; the caller appends those unless `placed`.
+    pub(crate) fn encode_head(&self, placed: Option<UnitId>, out: &mut Vec<u8>) {
+        let start = out.len();
+        0_u32.encode(out);
+        out.push(self.kind as u8 | if self.upper.is_some() { HAS_UPPER_LAYERS } else { 0 });
+        out.push(u8::from(placed.is_some()));
+        self.pg.encode(out);
+        self.chunk.encode(out);
+        self.version.encode(out);
+        placed.or(self.unit).map_or(NO_UNIT, |unit| unit.0).encode(out);
+        self.watermark.encode(out);
+        self.volatility.encode(out);
+        (self.runs.len() as u32).encode(out);
+        for run in &self.runs {
+            run.blocks.first().encode(out);
+            run.blocks.count().encode(out);
+            out.push(u8::from(run.data.is_some()));
+            run.checksums.encode(out);
+        }
+        (self.operations.entries.len() as u32).encode(out);
+        self.operations.entries.iter().for_each(|operation| operation.encode(out));
+        (self.operations.low_waters.len() as u32).encode(out);
+        for (client, id) in &self.operations.low_waters {
+            client.encode(out);
+            id.encode(out);
+        }
+        if let Some(above) = &self.upper {
+            above.encode(out);
+        }
+        let inline: usize = if placed.is_some() { 0 } else { self.data().map(Bytes::len).sum() };
+        let length = (out.len() - start + inline) as u32;
+        out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// The bytes of all runs that have any.
+    pub(crate) fn data(&self) -> impl Iterator<Item = &Bytes> {
+        let above = self.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run);
+        self.runs.iter().chain(above).filter_map(|run| run.data.as_ref())
+    }
+
+    /// Decodes one record from the front of `payload`, sharing its memory. Also returns the target unit if the data was
+    /// written directly.
+    pub(crate) fn decode(payload: &mut Bytes) -> Result<(Self, Option<UnitId>), CodecError> {
+        let length = Reader::new(payload).get::<u32>()? as usize;
+        if length < 4 || length > payload.len() {
+            return Err(CodecError::Truncated { at: 0, missing: length.saturating_sub(payload.len()) });
+        }
+        let body = payload.split_to(length).slice(4..);
+        let mut reader = Reader::new(&body);
+        let (tag, placed): (u8, u8) = (reader.get()?, reader.get()?);
+        let bad = || CodecError::BadTag { what: "journal record", value: tag.into() };
+        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !HAS_UPPER_LAYERS).ok_or_else(bad)?;
+        let mut record = Self::new(kind, reader.get()?, reader.get()?);
+        record.version = reader.get()?;
+        let unit: u32 = reader.get()?;
+        record.unit = (unit != NO_UNIT).then_some(UnitId(unit));
+        record.watermark = reader.get()?;
+        record.volatility = reader.get()?;
+        let mut has_data = Vec::new();
+        for _ in 0..bounded(&mut reader, BLOCKS_PER_CHUNK as usize)? {
+            let (first, count, data): (u16, u16, u8) = (reader.get()?, reader.get()?, reader.get()?);
+            record.runs.push(Run {
+                blocks: range(first, count)?,
+                data: None,
+                checksums: reader.list(BLOCKS_PER_CHUNK as usize)?,
+            });
+            has_data.push(data == 1);
+        }
+        for _ in 0..bounded(&mut reader, MAX_OPERATIONS)? {
+            record.operations.entries.push(reader.get()?);
+        }
+        for _ in 0..bounded(&mut reader, MAX_OPERATIONS)? {
+            record.operations.low_waters.push((reader.get()?, reader.get()?));
+        }
+        if tag & HAS_UPPER_LAYERS != 0 {
+            let (above, more) = UpperChanges::decode(&mut reader)?;
+            has_data.extend(more);
+            record.upper = Some(Box::new(above));
+        }
+        let mut at = body.len() - reader.remaining();
+        let above = record.upper.iter_mut().flat_map(|above| &mut above.runs).map(|change| &mut change.run);
+        for (run, has_data) in record.runs.iter_mut().chain(above).zip(has_data) {
+            if !has_data {
+                continue;
+            }
+            // A directly written run has only its checksums here. Empty `data`, as opposed to `None`, distinguishes it
+            // from zeros.
+            let length = if placed == 1 { 0 } else { run.blocks.bytes() };
+            if body.len() - at < length {
+                return Err(CodecError::Truncated { at, missing: length - (body.len() - at) });
+            }
+            run.data = Some(body.slice(at..at + length));
+            at += length;
+        }
+        if at != body.len() {
+            return Err(CodecError::TrailingBytes { extra: body.len() - at });
+        }
+        let placed = if placed == 1 { record.unit } else { None };
+        Ok((record, placed))
+    }
+}
+
+fn bounded(reader: &mut Reader<'_>, limit: usize) -> Result<usize, CodecError> {
+    let count = reader.get::<u32>()? as usize;
+    if count > limit {
+        return Err(CodecError::TooLong { count, limit });
+    }
+    Ok(count)
+}
+
+impl Wire for Client {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.sdc.encode(out);
+        self.volume.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self { sdc: reader.get()?, volume: reader.get()? })
+    }
+}
+
+impl Wire for Operation {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.client.encode(out);
+        self.id.encode(out);
+        self.version.encode(out);
+        self.chunk.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self { client: reader.get()?, id: reader.get()?, version: reader.get()?, chunk: reader.get()? })
+    }
+}
+
+const OPERATION_BYTES: usize = 12 + 8 + 16 + 20;
+const FIXED_BYTES: usize = 4 + 2 + 8 + 20 + 16 + 4 + 8 + 8 + 3 * 4;
+const _: () = assert!(FIXED_BYTES == 82 && OPERATION_BYTES == 56, "sizes are part of the format");

@@ -1,0 +1,330 @@
+//! The journal ring: placement of journal groups (the records of one group commit), and their replay.
+//!
+//! Positions are byte counts that never wrap (`lsn`). A group is stored at `lsn` modulo the ring's size, starts on a
+//! block boundary and is contiguous: if it does not fit before the end of the ring, it starts the next lap. At most one
+//! group is in flight, so a crash can tear only the last one, and a valid group with a higher sequence after a bad one
+//! proves corruption.
+//!
+//! A group is a 128-byte header, the records, and zero padding to a whole block. Header, little-endian: magic 8, header
+//! crc u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
+//! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, count of durable
+//! `sds_local.db` batches u64 (see `note`; 0 in earlier releases), zeros.
+
+use bytes::Bytes;
+use pflex_proto::{
+    codec::{CodecError, Reader, Wire},
+    ids::{DeviceUuid, Incarnation},
+};
+
+use crate::{
+    device::{self, ALIGNMENT, AlignedBuffer, Device},
+    store::{error::OpenError, superblock::Geometry},
+};
+
+/// Starts every journal group's header.
+const MAGIC: [u8; 8] = *b"pflexJNL";
+/// Bytes of a group's header.
+pub(crate) const HEADER_BYTES: usize = 128;
+const CRC_AT: usize = 8;
+/// The largest group: bounds both the latency of one durable write and what the end of a lap may waste.
+pub(crate) const MAX_GROUP_BYTES: usize = 4 << 20;
+
+/// A journal position: the group with this sequence starts at `lsn`, or at the start of the next lap.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Position {
+    pub(crate) lsn: u64,
+    pub(crate) sequence: u64,
+}
+
+impl Position {
+    /// Head and tail of an empty journal.
+    pub(crate) const START: Self = Self { lsn: 0, sequence: 1 };
+}
+
+/// The device, generation and incarnation that are stamped into every group header.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Identity {
+    pub(crate) uuid: DeviceUuid,
+    pub(crate) generation: u64,
+    pub(crate) incarnation: Incarnation,
+}
+
+/// Space accounting of the ring. The bytes between tail and head are live; `reserved` bytes are held for admitted
+/// changes.
+#[derive(Debug)]
+pub(crate) struct Ring {
+    offset: u64,
+    bytes: u64,
+    pub(crate) head: Position,
+    pub(crate) tail: Position,
+    reserved: u64,
+}
+
+impl Ring {
+    pub(crate) const fn new(geometry: &Geometry, tail: Position, head: Position) -> Self {
+        Self { offset: geometry.journal_offset(), bytes: geometry.journal_bytes, head, tail, reserved: 0 }
+    }
+
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) const fn used(&self) -> u64 {
+        self.head.lsn - self.tail.lsn
+    }
+
+    /// Reserves `bytes` for a change. Returns `false` if fewer than `keep` bytes would stay free (S24).
+    pub(crate) const fn reserve(&mut self, bytes: u64, keep: u64) -> bool {
+        // Up to one maximum-size group may be wasted at the end of the lap.
+        if self.used() + self.reserved + bytes + keep + MAX_GROUP_BYTES as u64 > self.bytes {
+            return false;
+        }
+        self.reserved += bytes;
+        true
+    }
+
+    /// Releases the excess of a reservation.
+    pub(crate) const fn unreserve(&mut self, bytes: u64) {
+        self.reserved -= bytes;
+    }
+
+    /// Returns the most ring space that a record of this encoded size can take, which is when it is alone in a group.
+    pub(crate) const fn cost(record_bytes: usize) -> u64 {
+        (HEADER_BYTES + record_bytes).next_multiple_of(ALIGNMENT) as u64
+    }
+
+    /// Allocates a group at the head and releases its `promised` reserved bytes. Returns the group's position and
+    /// device offset.
+    pub(crate) fn allocate(&mut self, group_bytes: u64, promised: u64) -> (Position, u64) {
+        let at = Position { lsn: start_of(self.head.lsn, group_bytes, self.bytes), sequence: self.head.sequence };
+        self.reserved -= promised;
+        self.head = Position { lsn: at.lsn + group_bytes, sequence: at.sequence + 1 };
+        debug_assert!(self.used() <= self.bytes, "the head never laps the tail");
+        (at, self.offset + at.lsn % self.bytes)
+    }
+}
+
+const fn start_of(lsn: u64, group_bytes: u64, ring_bytes: u64) -> u64 {
+    if lsn % ring_bytes + group_bytes > ring_bytes { lsn.next_multiple_of(ring_bytes) } else { lsn }
+}
+
+/// Pads a group whose records are already in `buffer`, and fills in its header.
+pub(crate) fn seal(
+    buffer: &mut AlignedBuffer,
+    identity: &Identity,
+    at: Position,
+    (records, first_record): (u32, u64),
+    batches: u64,
+) {
+    let payload_bytes = buffer.len() - HEADER_BYTES;
+    let payload_crc = crc32c::crc32c(&buffer.as_slice()[HEADER_BYTES..]);
+    buffer.pad();
+    let header = Header {
+        payload_crc,
+        uuid: identity.uuid,
+        generation: identity.generation,
+        incarnation: identity.incarnation,
+        at,
+        payload_bytes: payload_bytes as u32,
+        records,
+        first_record,
+        batches,
+    };
+    buffer.as_mut_slice()[..HEADER_BYTES].copy_from_slice(&header.encode());
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Header {
+    payload_crc: u32,
+    uuid: DeviceUuid,
+    generation: u64,
+    incarnation: Incarnation,
+    at: Position,
+    payload_bytes: u32,
+    records: u32,
+    first_record: u64,
+    batches: u64,
+}
+
+impl Header {
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(HEADER_BYTES);
+        out.extend_from_slice(&MAGIC);
+        0_u32.encode(&mut out);
+        self.payload_crc.encode(&mut out);
+        out.extend_from_slice(self.uuid.as_bytes());
+        self.generation.encode(&mut out);
+        self.incarnation.encode(&mut out);
+        self.at.sequence.encode(&mut out);
+        self.at.lsn.encode(&mut out);
+        self.payload_bytes.encode(&mut out);
+        self.records.encode(&mut out);
+        self.first_record.encode(&mut out);
+        self.batches.encode(&mut out);
+        out.resize(HEADER_BYTES, 0);
+        let crc = crc32c::crc32c(&out);
+        out[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// Returns `None` unless `block` starts with a valid header of this device and generation.
+    fn decode(block: &[u8], uuid: DeviceUuid, generation: u64) -> Option<Self> {
+        if block[..8] != MAGIC {
+            return None;
+        }
+        let mut copy = block[..HEADER_BYTES].to_vec();
+        copy[CRC_AT..CRC_AT + 4].fill(0);
+        let (crc, header) = Self::fields(&block[8..HEADER_BYTES]).ok()?;
+        (crc == crc32c::crc32c(&copy) && header.uuid == uuid && header.generation == generation).then_some(header)
+    }
+
+    fn fields(bytes: &[u8]) -> Result<(u32, Self), CodecError> {
+        let mut reader = Reader::new(bytes);
+        let crc = reader.get()?;
+        let (payload_crc, uuid, generation, incarnation) = (reader.get()?, reader.get()?, reader.get()?, reader.get()?);
+        let (sequence, lsn) = (reader.get()?, reader.get()?);
+        let (payload_bytes, records, first_record) = (reader.get()?, reader.get()?, reader.get()?);
+        let batches = reader.get()?;
+        let at = Position { lsn, sequence };
+        Ok((
+            crc,
+            Self { payload_crc, uuid, generation, incarnation, at, payload_bytes, records, first_record, batches },
+        ))
+    }
+}
+
+/// The maxima over all group headers in the ring, including those before the tail.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HeaderMaxima {
+    /// The highest group sequence, even if that group is torn; 0 if there is none.
+    pub(crate) group: u64,
+    /// The highest count of durable `sds_local.db` batches.
+    pub(crate) batches: u64,
+}
+
+/// A group as replay found it.
+pub(crate) struct JournalGroup {
+    /// The group's position in the journal.
+    pub(crate) at: Position,
+    /// Its records, encoded.
+    pub(crate) payload: Bytes,
+    pub(crate) records: u32,
+    pub(crate) first_record: u64,
+}
+
+/// Reads groups from a position on.
+pub(crate) struct Replay<'a> {
+    device: &'a dyn Device,
+    geometry: Geometry,
+    uuid: DeviceUuid,
+    generation: u64,
+    pub(crate) maxima: HeaderMaxima,
+    /// Where the next group should be.
+    pub(crate) next: Position,
+}
+
+impl<'a> Replay<'a> {
+    /// Scans the whole ring for headers and prepares to replay from `tail`.
+    pub(crate) fn new(
+        device: &'a dyn Device,
+        geometry: Geometry,
+        identity: &Identity,
+        tail: Position,
+    ) -> Result<Self, OpenError> {
+        let (uuid, generation) = (identity.uuid, identity.generation);
+        let mut replay = Self { device, geometry, uuid, generation, maxima: HeaderMaxima::default(), next: tail };
+        replay.maxima = replay.scan_headers()?;
+        Ok(replay)
+    }
+
+    /// Returns the next group, or `None` at the end of the journal.
+    pub(crate) fn next_group(&mut self) -> Result<Option<JournalGroup>, OpenError> {
+        let ring = self.geometry.journal_bytes;
+        for lsn in [self.next.lsn, self.next.lsn.next_multiple_of(ring)] {
+            let at = Position { lsn, sequence: self.next.sequence };
+            if let Some(group) = self.group_at(at)? {
+                let bytes = (HEADER_BYTES + group.payload.len()).next_multiple_of(ALIGNMENT) as u64;
+                self.next = Position { lsn: lsn + bytes, sequence: at.sequence + 1 };
+                return Ok(Some(group));
+            }
+        }
+        self.check_end()?;
+        Ok(None)
+    }
+
+    fn group_at(&self, at: Position) -> Result<Option<JournalGroup>, OpenError> {
+        let inside = at.lsn % self.geometry.journal_bytes;
+        let offset = self.geometry.journal_offset() + inside;
+        let block = device::read_blocking(self.device, offset, HEADER_BYTES)?;
+        let Some(header) = Header::decode(&block, self.uuid, self.generation) else { return Ok(None) };
+        let end = inside + HEADER_BYTES as u64 + u64::from(header.payload_bytes);
+        if header.at != at || end > self.geometry.journal_bytes {
+            return Ok(None);
+        }
+        let payload = device::read_blocking(self.device, offset + HEADER_BYTES as u64, header.payload_bytes as usize)?;
+        if crc32c::crc32c(&payload) != header.payload_crc {
+            return Ok(None);
+        }
+        let (records, first_record) = (header.records, header.first_record);
+        Ok(Some(JournalGroup { at, payload: payload.freeze(), records, first_record }))
+    }
+
+    /// Fails if a later group follows the unreadable one. A torn last group is normal, but a gap means that
+    /// acknowledged writes are lost, and the device must not start without them.
+    const fn check_end(&self) -> Result<(), OpenError> {
+        if self.maxima.group > self.next.sequence {
+            let offset = self.geometry.journal_offset() + self.next.lsn % self.geometry.journal_bytes;
+            return Err(OpenError::JournalCorrupt { sequence: self.next.sequence, offset });
+        }
+        Ok(())
+    }
+
+    fn scan_headers(&self) -> Result<HeaderMaxima, OpenError> {
+        const SCAN_BYTES: u64 = 1 << 20;
+        let start = self.geometry.journal_offset();
+        let mut seen = HeaderMaxima::default();
+        for offset in (start..start + self.geometry.journal_bytes).step_by(SCAN_BYTES as usize) {
+            let bytes = device::read_blocking(self.device, offset, SCAN_BYTES as usize)?;
+            for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
+                let Some(header) = Header::decode(block, self.uuid, self.generation) else { continue };
+                if header.at.lsn % self.geometry.journal_bytes != at {
+                    // User data that looks like a header.
+                    continue;
+                }
+                seen.group = seen.group.max(header.at.sequence);
+                seen.batches = seen.batches.max(header.batches);
+            }
+        }
+        Ok(seen)
+    }
+}
+
+const _: () = assert!(8 + 4 + 4 + 16 + 8 + 8 + 8 + 8 + 4 + 4 + 8 + 8 <= HEADER_BYTES, "the header's fields fit");
+const _: () =
+    assert!(crate::store::superblock::MIN_JOURNAL >= 4 * MAX_GROUP_BYTES as u64, "a ring holds several groups");
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A header as written by commit 15f8ebe, without its trailing zeros.
+    const EARLIER: [&str; 2] = [
+        "70666c65784a4e4c17b6897944332211020202020202020202020202020202020100000000000000",
+        "0300000000000000070000000000000000200000000000002c010000020000000900000000000000",
+    ];
+
+    #[test]
+    fn a_group_header_without_a_batch_count_is_readable() {
+        let hex = EARLIER.concat();
+        let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
+        let mut block: Vec<u8> = bytes.collect();
+        block.resize(ALIGNMENT, 0);
+        let header = Header::decode(&block, DeviceUuid::from_bytes([2; 16]), 1).expect("it is sound");
+        assert_eq!(header.at, Position { lsn: 8192, sequence: 7 });
+        assert_eq!(
+            (header.incarnation, header.records, header.first_record, header.batches),
+            (Incarnation(3), 2, 9, 0)
+        );
+        assert_eq!(header.encode(), block[..HEADER_BYTES], "and an earlier release reads what is written now");
+    }
+}

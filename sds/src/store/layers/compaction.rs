@@ -1,0 +1,146 @@
+//! Compaction: turns scattered free slots into free units. Deleting a snapshot leaves holes in packed units. Layers
+//! above 0 can reuse those holes, but new chunks of volumes without snapshots need whole units.
+//!
+//! When units run short, the emptiest packed units are chosen and their remaining blocks are rewritten elsewhere,
+//! through the journal like any small write. Versions and visible content do not change. The owner drives the scan over
+//! the chunk stacks, as it does for merging.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use pflex_proto::{
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, LayerId},
+};
+
+use super::{BlockMapping, BlockSlot, slot_allocator::UNIT_BLOCKS};
+use crate::{
+    device::{DeviceError, Done, Op},
+    store::{
+        Store,
+        journal::record::{Kind, Record, UpperChanges},
+        types::{BlockRange, ChunkState, Lane, LayerRun, Run},
+        write_pipeline::Event,
+    },
+};
+
+/// While clients have at most 1/n of the units left, units that are at least a quarter free are emptied.
+const LOW_SPACE_DIVISOR: usize = 8;
+/// While clients have at most 1/n of the units left, every hole is reclaimed, and sweeps are faster.
+const URGENT_DIVISOR: usize = 32;
+/// An urgent sweep scans this many times more chunk stacks per call, because writes may be waiting for it to finish.
+const URGENT_SPEEDUP: usize = 16;
+/// Maximum number of units emptied in one sweep over all chunk stacks.
+const MAX_UNITS_PER_SWEEP: usize = 1024;
+/// Limit on block relocations in flight: 1 MiB of reads on top of other IO.
+const MAX_MOVING: usize = 256;
+
+/// A block that compaction has read in order to relocate it.
+#[derive(Debug)]
+pub(crate) struct Relocation {
+    stack: ChunkId,
+    layer: LayerId,
+    mapping: BlockMapping,
+    data: Result<Bytes, DeviceError>,
+}
+
+impl Store {
+    /// Sets the number of spare units, which client writes may not use. Compaction must begin before only those are
+    /// left.
+    pub const fn set_spare_units(&mut self, spare: usize) {
+        self.space.spare = spare;
+    }
+
+    /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `limit` full
+    /// stacks. `None` starts a sweep, but only if units are short. Returns the last stack scanned, or `None` when the
+    /// sweep is over.
+    pub fn compact_some(&mut self, after: Option<ChunkId>, limit: usize) -> Option<ChunkId> {
+        let urgent = self.space.is_below(URGENT_DIVISOR);
+        if after.is_none() {
+            let units = if self.space.is_below(LOW_SPACE_DIVISOR) { MAX_UNITS_PER_SWEEP } else { 0 };
+            let chosen = self.packed.select_for_compaction(units, if urgent { 1 } else { UNIT_BLOCKS / 4 });
+            self.update_reserved_units();
+            if chosen == 0 {
+                return None;
+            }
+        }
+        let (mut last, mut moving, mut scanned) = (after, Vec::new(), 0);
+        for _ in 0..if urgent { limit * URGENT_SPEEDUP } else { limit } {
+            if self.moving + moving.len() >= MAX_MOVING || scanned >= limit * UNIT_BLOCKS {
+                break;
+            }
+            let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+            let (id, entry) = match self.chunks.range((from, Bound::Unbounded)).next() {
+                Some(next) => next,
+                None => {
+                    last = None;
+                    break;
+                }
+            };
+            last = Some(*id);
+            let layers = entry.stable.layers.iter().flat_map(|layers| &layers.all);
+            scanned += layers.clone().map(|layer| layer.mappings().len()).sum::<usize>();
+            let mapping = layers.flat_map(|layer| layer.mappings().iter().map(|mapping| (layer.number, *mapping)));
+            moving.extend(
+                mapping
+                    .filter(|(_, mapping)| self.packed.is_compacting(mapping.unit))
+                    .map(|(layer, mapping)| (*id, layer, mapping)),
+            );
+        }
+        for (stack, layer, mapping) in moving {
+            self.read_to_move(stack, layer, mapping);
+        }
+        last
+    }
+
+    fn read_to_move(&mut self, stack: ChunkId, layer: LayerId, mapping: BlockMapping) {
+        let overlay =
+            self.chunks.get(&stack).and_then(|entry| entry.stable.layers.as_ref()).map(|layers| &layers.overlay);
+        self.moving += 1;
+        if let Some(dirty) = overlay.and_then(|overlay| overlay.get(&mapping.slot())) {
+            let data = Ok(dirty.data.clone());
+            return self.move_block(Relocation { stack, layer, mapping, data });
+        }
+        let BlockSlot { unit, at } = mapping.slot();
+        let offset = self.superblock.geometry.unit_offset(unit.0) + u64::from(at) * u64::from(BLOCK_SIZE);
+        let (pin, sender) = (self.pin(unit, mapping.slot().as_set()), self.sender.clone());
+        let done = move |outcome| {
+            drop(pin);
+            let data = match outcome {
+                Ok(Done::Read(buffer)) => Ok(buffer.freeze()),
+                Ok(Done::Ok) => Err(DeviceError::Closed),
+                Err(error) => Err(error),
+            };
+            drop(sender.send(Event::Moving(Box::new(Relocation { stack, layer, mapping, data }))));
+        };
+        self.device.submit(Op::Read { offset, length: BLOCK_SIZE as usize }, Box::new(done));
+    }
+
+    /// Writes a block that compaction has read to a new slot. Skips it if it has changed since or is unreadable; a
+    /// scrub repairs unreadable blocks (S13).
+    pub(in crate::store) fn move_block(&mut self, Relocation { stack, layer, mapping, data }: Relocation) {
+        self.moving -= 1;
+        let Some(entry) = self.chunks.get(&stack).filter(|entry| matches!(entry.state(), ChunkState::At(_))) else {
+            return;
+        };
+        let block = u16::from(mapping.block);
+        let found = entry.visible().layers.as_ref().and_then(|layers| layers.find(layer)?.find(block));
+        let (Some(range), Ok(data)) = (BlockRange::new(block, 1), data) else { return };
+        let run = Run::data(range, data);
+        if found != Some(&mapping) || run.checksums != [mapping.checksum] {
+            return;
+        }
+        let mut record = Record::new(Kind::Blocks, entry.pg, stack);
+        // Do not use reserved slots or a new unit. Without a free slot the block stays where it is.
+        let Some(slot) = self.packed.allocate_unreserved() else { return };
+        record.upper = Some(Box::new(UpperChanges {
+            runs: vec![LayerRun { layer, run, is_zero_marker: true }],
+            slots: vec![slot],
+            ..UpperChanges::default()
+        }));
+        if self.submit(record, Lane::Replication).is_err() {
+            // The PG is being dropped, or the device is out of service.
+            self.free_slots(vec![slot]);
+        }
+    }
+}

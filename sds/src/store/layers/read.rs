@@ -1,0 +1,225 @@
+//! Reads through a volume's view of a chunk stack: each block comes from the newest visible layer that has an entry for
+//! it.
+//!
+//! The blocks may be spread over many units. Physically contiguous blocks are read with one device operation, and the
+//! operations run concurrently. Chunk stacks without layers use the plain read path.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::BytesMut;
+use pflex_proto::{
+    data::BLOCK_WORDS,
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, LayerId, Version},
+    tree::View,
+};
+use tokio::sync::oneshot;
+
+use super::{BlockSlot, Layer};
+use crate::{
+    device::{DeviceError, Done, Op, SMALL_READ_BYTES},
+    store::{
+        Store,
+        block_bitmap::BlockSet,
+        chunk_state::{BlockSource, Chunk, assemble},
+        error::ReadError,
+        read::Read,
+        types::{BlockRange, ReadData},
+    },
+};
+
+const BLOCK: usize = BLOCK_SIZE as usize;
+/// Maximum extents of a small read that is tried inline. Each costs a system call on the data thread.
+const INLINE_PIECES: usize = 4;
+
+impl Store {
+    /// Reads whole blocks of a chunk stack through `view`, including all changes submitted before this call.
+    pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
+        let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
+            return self.read(stack, range);
+        };
+        if let Some(poison) = &self.poison {
+            return Read::ready(stack, Err(poison.clone().into()));
+        }
+        let (sources, slots) = visible_sources(entry, view, stack, range);
+        let version = entry.state().version();
+        let pieces = pieces(&slots);
+        let job = ReadJob { place: stack, range, sources, version };
+        let offset = |piece: &Piece| {
+            self.superblock.geometry.unit_offset(piece.slot.unit.0) + u64::from(piece.slot.at) * u64::from(BLOCK_SIZE)
+        };
+        let bytes: usize = pieces.iter().map(|piece| piece.count * BLOCK).sum();
+        if pieces.len() <= INLINE_PIECES && bytes <= SMALL_READ_BYTES {
+            let read = |piece: &Piece| {
+                let mut buffer = BytesMut::zeroed(piece.count * BLOCK);
+                self.device.try_read(offset(piece), &mut buffer).then_some((piece.first, buffer))
+            };
+            if let Some(buffers) = pieces.iter().map(read).collect() {
+                return Read::ready(stack, job.finish(buffers));
+            }
+        }
+        let ops: Vec<_> = pieces.iter().map(|piece| (*piece, offset(piece))).collect();
+        let (sender, receiver) = oneshot::channel();
+        let gathered = PartialRead { job, buffers: Vec::new(), missing: ops.len(), sender };
+        let gathered = Arc::new(Mutex::new(Some(gathered)));
+        for (piece, offset) in ops {
+            let mut blocks = BlockSet::EMPTY;
+            (piece.slot.at.into()..).take(piece.count).for_each(|block| blocks.insert(block));
+            let (pin, gathered) = (self.pin(piece.slot.unit, blocks), Arc::clone(&gathered));
+            let done = move |outcome| {
+                drop(pin);
+                let mut gathered = gathered.lock().unwrap_or_else(PoisonError::into_inner);
+                *gathered = gathered.take().and_then(|gathered| gathered.add(piece.first, outcome));
+            };
+            self.device.submit(Op::Read { offset, length: piece.count * BLOCK }, Box::new(done));
+        }
+        Read::waiting(stack, receiver)
+    }
+
+    /// Like [`Self::written`], for the blocks that have data in `view`.
+    pub fn written_through(&self, view: &View, stack: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
+        let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
+            return self.written(stack, range);
+        };
+        if self.poison.is_some() {
+            return BlockSet::from_range(range).0;
+        }
+        let (sources, _) = visible_sources(entry, view, stack, range);
+        let mut written = BlockSet::EMPTY;
+        let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
+        data.for_each(|(block, _)| written.insert(block));
+        written.0
+    }
+}
+
+/// Whether the chunk stack has only layer 0 and `view` shows all of `range` from it.
+fn is_plain(entry: &Chunk, view: &View, stack: ChunkId, range: BlockRange) -> bool {
+    entry.visible().layers.is_none() && view.blocks(LayerId(0), stack.index) >= range.blocks().end
+}
+
+/// Returns the source of each block in `view`, and the slot of each block that is on disk.
+fn visible_sources(
+    entry: &Chunk,
+    view: &View,
+    stack: ChunkId,
+    range: BlockRange,
+) -> (Vec<BlockSource>, Vec<Option<BlockSlot>>) {
+    let shown = entry.visible();
+    let mut sources = entry.sources(range);
+    let mut slots = vec![None; sources.len()];
+    let end = view.blocks(LayerId(0), stack.index);
+    for (index, block) in range.blocks().enumerate() {
+        if block >= end {
+            sources[index] = BlockSource::Hole;
+        } else if matches!(sources[index], BlockSource::Disk { .. }) {
+            slots[index] = shown.unit.map(|unit| BlockSlot { unit, at: block as u8 });
+        }
+    }
+    let Some(layers) = &shown.layers else { return (sources, slots) };
+    for (index, block) in range.blocks().enumerate() {
+        let decides = |layer: &&Layer| layer.has_entry(block) && block < view.blocks(layer.number, stack.index);
+        let Some(newest) = layers.all.iter().rfind(decides) else { continue };
+        (sources[index], slots[index]) = match newest.find(block) {
+            None => (BlockSource::Hole, None),
+            Some(held) => match layers.overlay.get(&held.slot()) {
+                Some(dirty) => (BlockSource::Memory { data: dirty.data.clone(), checksum: held.checksum }, None),
+                None => (BlockSource::Disk { checksum: held.checksum }, Some(held.slot())),
+            },
+        };
+    }
+    (sources, slots)
+}
+
+/// An extent: blocks that are contiguous both in the requested range and on the device.
+#[derive(Clone, Copy)]
+struct Piece {
+    /// Index of the first block, relative to the requested range.
+    first: usize,
+    count: usize,
+    slot: BlockSlot,
+}
+
+fn pieces(slots: &[Option<BlockSlot>]) -> Vec<Piece> {
+    let mut pieces: Vec<Piece> = Vec::new();
+    for (index, slot) in slots.iter().enumerate() {
+        let Some(slot) = *slot else { continue };
+        match pieces.last_mut() {
+            Some(last)
+                if last.first + last.count == index
+                    && last.slot.unit == slot.unit
+                    && usize::from(last.slot.at) + last.count == usize::from(slot.at) =>
+            {
+                last.count += 1;
+            }
+            _ => pieces.push(Piece { first: index, count: 1, slot }),
+        }
+    }
+    pieces
+}
+
+/// The state needed to verify and assemble a read once the disk IO completes.
+struct ReadJob {
+    place: ChunkId,
+    range: BlockRange,
+    sources: Vec<BlockSource>,
+    version: Option<Version>,
+}
+
+impl ReadJob {
+    /// Verifies and assembles the extents read from disk, each given with the index of its first block in the range.
+    fn finish(self, mut buffers: Vec<(usize, BytesMut)>) -> Result<ReadData, ReadError> {
+        for (first, buffer) in &buffers {
+            for (index, block) in (*first..).zip(buffer.chunks_exact(BLOCK)) {
+                let (found, expected) = (crc32c::crc32c(block), self.sources[index].checksum());
+                if found != expected {
+                    let block = self.range.first() + index as u16;
+                    return Err(ReadError::Corrupt { chunk: self.place, block, expected, found });
+                }
+            }
+        }
+        let checksums = self.sources.iter().map(BlockSource::checksum).collect();
+        let data = match buffers.as_slice() {
+            [] => assemble(&self.sources),
+            [(_, all)] if all.len() == self.range.bytes() => buffers.remove(0).1.freeze(),
+            _ => {
+                let mut data = BytesMut::from(assemble(&self.sources));
+                for (first, buffer) in &buffers {
+                    data[first * BLOCK..][..buffer.len()].copy_from_slice(buffer);
+                }
+                data.freeze()
+            }
+        };
+        Ok(ReadData { data, checksums, version: self.version })
+    }
+}
+
+struct PartialRead {
+    job: ReadJob,
+    buffers: Vec<(usize, BytesMut)>,
+    missing: usize,
+    sender: oneshot::Sender<Result<ReadData, ReadError>>,
+}
+
+impl PartialRead {
+    /// Adds the result of one extent's read. Returns `None` once the whole read has completed or failed.
+    fn add(mut self, first: usize, outcome: Result<Done, DeviceError>) -> Option<Self> {
+        let chunk = self.job.place;
+        match outcome {
+            Ok(Done::Read(buffer)) => self.buffers.push((first, buffer)),
+            Ok(Done::Ok) => {
+                drop(self.sender.send(Err(ReadError::Device { chunk, source: DeviceError::Closed })));
+                return None;
+            }
+            Err(source) => {
+                drop(self.sender.send(Err(ReadError::Device { chunk, source })));
+                return None;
+            }
+        }
+        self.missing -= 1;
+        if self.missing > 0 {
+            return Some(self);
+        }
+        drop(self.sender.send(self.job.finish(self.buffers)));
+        None
+    }
+}

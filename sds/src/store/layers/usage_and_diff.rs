@@ -1,0 +1,351 @@
+//! Queries on chunk stacks that need no disk IO: the blocks that volumes see and allocate, the differences between two
+//! volumes, and whether layers need merging.
+//!
+//! Results may omit changes to layer 0 that are not durable yet. Closed layers have no such changes.
+
+use std::{collections::HashMap, ops::Bound};
+
+use pflex_proto::{
+    data::BLOCK_WORDS,
+    geometry::BLOCKS_PER_CHUNK,
+    ids::{ChunkId, LayerId, PgId, VtreeId},
+    pb::VolumeCensus,
+    tree::{LayerResolution, Tree, View},
+};
+
+use crate::store::{Store, block_bitmap::BlockSet, chunk_state::Stable, types::BlockRange};
+
+/// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkStack<'a> {
+    /// The chunk of layer 0.
+    pub id: ChunkId,
+    /// Its placement group.
+    pub pg: PgId,
+    stable: &'a Stable,
+}
+
+/// Per-volume accumulator for [`ChunkStack::add_usage`].
+#[derive(Clone, Debug)]
+pub struct VolumeAccumulator {
+    view: View,
+    /// Whether the volume is a read-only snapshot.
+    frozen: bool,
+    deletion: Deletion,
+    /// The data blocks visible to the volume in the chunk stacks counted so far.
+    pub blocks: u64,
+    /// The volume's share of the space of those chunk stacks.
+    pub space: VolumeCensus,
+}
+
+/// What [`Tree::retire_unused`] would do to the living layers if one volume were deleted.
+#[derive(Clone, Debug, Default)]
+struct Deletion {
+    /// The layer that no volume would reference.
+    dropped: Option<LayerId>,
+    /// The lower layer would merge into the upper one, whose view this is.
+    merged: Option<([LayerId; 2], View)>,
+}
+
+/// The written and zeroed blocks of one layer.
+struct LayerBitmaps {
+    layer: LayerId,
+    written: BlockSet,
+    zeroed: BlockSet,
+}
+
+impl VolumeAccumulator {
+    /// Creates an accumulator for each volume of a tree, given as (head layer, frozen).
+    pub fn all(tree: &Tree, volumes: &[(LayerId, bool)]) -> Vec<Self> {
+        let mut users: HashMap<LayerId, usize> = HashMap::new();
+        volumes.iter().for_each(|(head, _)| *users.entry(*head).or_default() += 1);
+        let mut above: HashMap<Option<LayerId>, Vec<LayerId>> = HashMap::new();
+        tree.live.iter().for_each(|node| above.entry(node.below).or_default().push(node.layer));
+        let above = |layer: LayerId| above.get(&Some(layer)).map_or(&[][..], Vec::as_slice);
+        let merge = |lower: LayerId, upper: LayerId| ([lower, upper], tree.view(upper));
+        let deletion = |head: LayerId| match above(head) {
+            _ if users.get(&head) != Some(&1) => Deletion::default(),
+            [] => {
+                // A fork that no volume has as its head exists only for its two branches.
+                let fork = tree.parent(head).filter(|below| !users.contains_key(below) && above(*below).len() == 2);
+                let merged =
+                    fork.and_then(|fork| Some(merge(fork, *above(fork).iter().find(|other| **other != head)?)));
+                Deletion { dropped: Some(head), merged }
+            }
+            [upper] => Deletion { dropped: None, merged: Some(merge(head, *upper)) },
+            _ => Deletion::default(),
+        };
+        let viewer = |&(head, frozen): &(LayerId, bool)| Self {
+            view: tree.view(head),
+            frozen,
+            deletion: deletion(head),
+            blocks: 0,
+            space: VolumeCensus::default(),
+        };
+        volumes.iter().map(viewer).collect()
+    }
+}
+
+impl Store {
+    /// Iterates over the chunk stacks starting at `from`, ordered by tree and offset.
+    pub fn stacks(&self, from: Bound<ChunkId>) -> impl Iterator<Item = ChunkStack<'_>> {
+        let entries = self.chunks.range((from, Bound::Unbounded));
+        entries.map(|(id, entry)| ChunkStack { id: *id, pg: entry.pg, stable: entry.visible() })
+    }
+
+    /// Iterates over the chunk stacks of one tree, starting at `first`.
+    pub fn stacks_of_tree(&self, first: ChunkId) -> impl Iterator<Item = ChunkStack<'_>> {
+        let tree: VtreeId = first.vtree;
+        self.stacks(Bound::Included(first)).take_while(move |stack| stack.id.vtree == tree)
+    }
+
+    /// Returns the chunk stack `id`, if the store has it.
+    pub fn stack(&self, id: ChunkId) -> Option<ChunkStack<'_>> {
+        self.stacks(Bound::Included(id)).next().filter(|stack| stack.id == id)
+    }
+}
+
+impl ChunkStack<'_> {
+    /// Blocks with data, in all layers.
+    pub fn blocks(&self) -> u64 {
+        let above = self.stable.layers.iter().flat_map(|layers| &layers.all);
+        (self.stable.written.len() + above.map(|layer| layer.mappings().len()).sum::<usize>()) as u64
+    }
+
+    /// Returns the device blocks allocated. Layer 0 occupies a whole unit, however little of it is written.
+    pub fn allocated_blocks(&self) -> u64 {
+        self.blocks() + self.unwritten_blocks()
+    }
+
+    /// Returns the layers present in this chunk stack, in ascending order.
+    pub fn layers(&self) -> impl Iterator<Item = LayerId> {
+        let base = (!self.stable.written.is_empty()).then_some(LayerId(0));
+        base.into_iter().chain(self.stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number))
+    }
+
+    /// Returns whether `tree` calls for a layer merge in this chunk stack.
+    pub fn is_unmerged(&self, tree: &Tree) -> bool {
+        !tree.gone.is_empty() && tree.next_merge(&self.layers().collect::<Vec<_>>(), self.id.index).is_some()
+    }
+
+    /// Adds this chunk stack to the usage of each volume of its tree. Each allocated block is charged to the first
+    /// volume that sees it. Returns the number of blocks that no writable volume sees.
+    pub fn add_usage(&self, tree: &Tree, viewers: &mut [VolumeAccumulator]) -> u64 {
+        let said = self.bitmaps();
+        let living: Vec<LayerResolution> = said.iter().map(|said| tree.resolve(said.layer)).collect();
+        let (mut in_use, mut charged) = (vec![BlockSet::EMPTY; said.len()], vec![BlockSet::EMPTY; said.len()]);
+        let (mut first_of_base, mut first) = (None, None);
+        for (index, VolumeAccumulator { view, frozen, deletion, blocks, space }) in viewers.iter_mut().enumerate() {
+            for (at, seen) in self.visible(&said, view).enumerate().filter(|(_, seen)| !seen.is_empty()) {
+                *blocks += seen.len() as u64;
+                space.standalone_blocks += seen.len() as u64;
+                let before = charged[at].len();
+                charged[at].add(&seen);
+                space.allocated_blocks += (charged[at].len() - before) as u64;
+                if !*frozen {
+                    in_use[at].add(&seen);
+                }
+                first.get_or_insert(index);
+                if said[at].layer == LayerId(0) {
+                    first_of_base.get_or_insert(index);
+                    space.standalone_blocks += self.unwritten_blocks();
+                }
+            }
+            space.reclaimable_blocks += self.freed_by(deletion, &said, &living);
+        }
+        let total = |sets: &[BlockSet]| sets.iter().map(|blocks| blocks.len() as u64).sum::<u64>();
+        // Charge blocks that no volume sees: the unwritten part of the unit, and blocks overwritten in every branch of
+        // a fork.
+        if let Some(viewer) = viewers.get_mut(first_of_base.or(first).unwrap_or(0)) {
+            viewer.space.allocated_blocks += self.allocated_blocks() - total(&charged);
+        }
+        self.blocks() - total(&in_use)
+    }
+
+    /// Returns the first block at or after `from` that has data in `view`.
+    pub fn first_data(&self, view: &View, from: u16) -> Option<u16> {
+        let said = self.bitmaps();
+        let data = self.visible(&said, view).filter(|seen| !seen.is_empty());
+        data.filter_map(|seen| seen.iter().find(|block| *block >= from)).min()
+    }
+
+    /// Returns a bitmap of the blocks that the two views read from different layers.
+    pub fn differences(&self, one: &View, other: &View) -> [u64; BLOCK_WORDS] {
+        let said = self.bitmaps();
+        let both = self.visible(&said, one).zip(self.visible(&said, other));
+        both.fold([0; BLOCK_WORDS], |all, (one, other)| std::array::from_fn(|at| all[at] | (one.0[at] ^ other.0[at])))
+    }
+
+    fn unwritten_blocks(&self) -> u64 {
+        let has_unit = self.stable.unit.is_some();
+        if has_unit { u64::from(BLOCKS_PER_CHUNK) - self.stable.written.len() as u64 } else { 0 }
+    }
+
+    /// Returns the blocks that merging would free after a deletion. `living` maps each layer of `said` to its live
+    /// layer.
+    fn freed_by(&self, deletion: &Deletion, said: &[LayerBitmaps], living: &[LayerResolution]) -> u64 {
+        let (mut freed, mut covered) = (0, BlockSet::EMPTY);
+        for (said, living) in said.iter().zip(living) {
+            let LayerResolution::Live(living) = living else { continue };
+            let mut kept = match &deletion.merged {
+                _ if deletion.dropped == Some(*living) => BlockSet::EMPTY,
+                Some((layers, view)) if layers.contains(living) => {
+                    let visible = BlockRange::new(0, view.blocks(said.layer, self.id.index));
+                    let mut kept = match visible {
+                        Some(range) if range.is_whole() => BlockSet::EMPTY.complement(),
+                        Some(range) => BlockSet::from_range(range),
+                        None => BlockSet::EMPTY,
+                    };
+                    kept.intersect(&covered.complement());
+                    covered.add(&said.written);
+                    covered.add(&said.zeroed);
+                    kept
+                }
+                Some(_) | None => continue,
+            };
+            // A merge turns the unit of layer 0 into a packed one, whose unwritten part is free.
+            if said.layer == LayerId(0) && !kept.complement().is_empty() {
+                freed += self.unwritten_blocks();
+            }
+            kept.intersect(&said.written);
+            freed += (said.written.len() - kept.len()) as u64;
+        }
+        freed
+    }
+
+    /// Returns the block sets of each layer, newest first.
+    fn bitmaps(&self) -> Vec<LayerBitmaps> {
+        let above = self.stable.layers.iter().flat_map(|layers| layers.all.iter().rev());
+        let above =
+            above.map(|layer| LayerBitmaps { layer: layer.number, written: layer.written(), zeroed: layer.zeroed });
+        above
+            .chain([LayerBitmaps { layer: LayerId(0), written: self.stable.written, zeroed: BlockSet::EMPTY }])
+            .collect()
+    }
+
+    /// For each layer, the blocks whose data a volume takes from it.
+    fn visible(&self, said: &[LayerBitmaps], view: &View) -> impl Iterator<Item = BlockSet> {
+        let mut uncovered = BlockSet::EMPTY.complement();
+        said.iter().map(move |said| {
+            let Some(range) = BlockRange::new(0, view.blocks(said.layer, self.id.index)) else {
+                return BlockSet::EMPTY;
+            };
+            if !range.is_whole() {
+                // A size limit that hides part of this layer hides the same part of all lower layers.
+                uncovered.intersect(&BlockSet::from_range(range));
+            }
+            let mut seen = said.written;
+            seen.intersect(&uncovered);
+            uncovered.intersect(&said.written.complement());
+            uncovered.intersect(&said.zeroed.complement());
+            seen
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use pflex_proto::{geometry::BLOCK_SIZE, ids::ByteOffset};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::store::{
+        journal::record::{Kind, Record, UnitId, UpperChanges},
+        layers::BlockSlot,
+        types::{LayerRun, Run},
+    };
+
+    /// One chunk stack, its tree, and each volume's (head layer, frozen).
+    #[derive(Clone, Default)]
+    struct Fixture {
+        stable: Stable,
+        tree: Tree,
+        volumes: Vec<(LayerId, bool)>,
+    }
+
+    impl Fixture {
+        fn stack(&self) -> ChunkStack<'_> {
+            ChunkStack { id: ChunkId::default(), pg: PgId::default(), stable: &self.stable }
+        }
+
+        fn apply(&mut self, runs: Vec<Run>, above: Option<UpperChanges>) {
+            let mut record = Record::new(Kind::Blocks, PgId::default(), ChunkId::default());
+            (record.runs, record.unit, record.upper) = (runs, Some(UnitId(0)), above.map(Box::new));
+            self.stable.apply(&record, None, 0, &mut Vec::new());
+        }
+
+        fn write(&mut self, layer: LayerId, blocks: BlockRange, is_trim: bool) {
+            let data = crate::store::block_bitmap::zeros(blocks.bytes());
+            let checksums = vec![0; blocks.count().into()];
+            let run = if is_trim { Run::zeros(blocks) } else { Run { blocks, data: Some(data), checksums } };
+            if layer == LayerId(0) {
+                return self.apply(vec![run], None);
+            }
+            let slots = blocks.blocks().map(|at| BlockSlot { unit: UnitId(layer.0), at: at as u8 }).collect();
+            self.apply(
+                Vec::new(),
+                Some(UpperChanges {
+                    runs: vec![LayerRun { layer, run, is_zero_marker: true }],
+                    slots,
+                    ..UpperChanges::default()
+                }),
+            );
+        }
+
+        fn merge_all(&mut self) {
+            self.tree.retire_unused(&self.volumes.iter().map(|(head, _)| *head).collect::<BTreeSet<_>>());
+            while let Some(merge) = self.tree.next_merge(&self.stack().layers().collect::<Vec<_>>(), Default::default())
+            {
+                self.apply(Vec::new(), Some(UpperChanges { merges: vec![merge], ..UpperChanges::default() }));
+            }
+        }
+
+        fn step(&mut self, random: &mut StdRng) {
+            let at = random.random_range(0..self.volumes.len());
+            let (head, frozen) = self.volumes[at];
+            let first = random.random_range(0..12);
+            match (random.random_range(0..10), frozen) {
+                (kind @ 0..6, false) => {
+                    self.write(head, BlockRange::new(first, random.random_range(1..6)).unwrap(), kind == 0)
+                }
+                (6..9, false) => {
+                    self.volumes[at].0 = self.tree.add_layer(head).unwrap();
+                    self.volumes.push((head, true));
+                }
+                (9, false) => {
+                    self.volumes[at].0 = self.tree.add_layer(head).unwrap();
+                    self.tree.shrink(self.volumes[at].0, ByteOffset(u64::from(first) * u64::from(BLOCK_SIZE))).unwrap();
+                }
+                (0..3, true) => self.volumes.push((self.tree.add_layer(head).unwrap(), false)),
+                (3..6, true) if self.volumes.len() > 1 => drop(self.volumes.remove(at)),
+                _ => {}
+            }
+            self.merge_all();
+        }
+    }
+
+    #[test]
+    fn volume_usage_adds_up_to_the_stack_and_a_deletion_frees_what_was_predicted() {
+        for seed in 0..100 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut subject = Fixture { volumes: vec![(LayerId(0), false)], ..Fixture::default() };
+            subject.write(LayerId(0), BlockRange::new(0, 20).unwrap(), false);
+            for step in 0..25 {
+                subject.step(&mut random);
+                let mut viewers = VolumeAccumulator::all(&subject.tree, &subject.volumes);
+                subject.stack().add_usage(&subject.tree, &mut viewers);
+                let allocated = subject.stack().allocated_blocks();
+                assert_eq!(viewers.iter().map(|viewer| viewer.space.allocated_blocks).sum::<u64>(), allocated);
+                for (at, viewer) in viewers.iter().enumerate() {
+                    let mut after = subject.clone();
+                    after.volumes.remove(at);
+                    after.merge_all();
+                    let freed = allocated - after.stack().allocated_blocks();
+                    assert_eq!(viewer.space.reclaimable_blocks, freed, "seed {seed}, step {step}, volume {at}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! Writing and merging layers above 0.
+//!
+//! A change names a chunk by tree, layer and index. Version, state and write order belong to the whole chunk stack,
+//! which has the id of its layer 0 chunk (L8). Merging does not change what any volume sees, so each replica merges
+//! independently, with one record per chunk stack (L11).
+
+use std::ops::Bound;
+
+use pflex_proto::{
+    data::BLOCK_WORDS,
+    ids::{ChunkId, ChunkIndex, LayerId, PgId, VtreeId},
+    tree::{LayerResolution, Merge, Tree, View},
+};
+
+use super::{BlockMapping, BlockSlot};
+use crate::store::{
+    Store,
+    block_bitmap::BlockSet,
+    chunk_state::{Chunk, Stable},
+    error::ApplyError,
+    journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
+    types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
+};
+
+/// A large run gets a free unit instead of scattered holes while clients have more than 1/n of the units left.
+const CONTIGUOUS_ABOVE: usize = 16;
+
+/// Digest of one live layer of a chunk stack. Replicas with equal content have equal digests, however far each has
+/// merged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LayerSums {
+    /// The live layer. A layer that the tree does not know yet keeps its own number.
+    pub layer: LayerId,
+    /// Bitmap of the blocks with data.
+    pub written: [u64; BLOCK_WORDS],
+    /// Bitmap of the zero markers that hide data of lower layers.
+    pub zeroed: [u64; BLOCK_WORDS],
+    /// CRC32C of the written blocks.
+    pub sums: Vec<u32>,
+}
+
+/// Returns the id of the chunk stack that contains `chunk`: the same id with layer 0.
+pub(crate) const fn stack_of(chunk: ChunkId) -> ChunkId {
+    ChunkId { layer: LayerId(0), ..chunk }
+}
+
+impl Record {
+    /// Adds a run for any layer to the record.
+    pub(crate) fn put(&mut self, change: LayerRun) {
+        if change.layer == LayerId(0) {
+            self.runs.push(change.run);
+        } else {
+            self.upper.get_or_insert_default().runs.push(change);
+        }
+    }
+
+    /// Adds a run for `chunk`'s layer. Zeros become zero markers only over blocks in `below`; other blocks are just
+    /// unmapped.
+    pub(crate) fn write(&mut self, chunk: ChunkId, run: Run, below: &BlockSet) {
+        let layer = chunk.layer;
+        if layer == LayerId(0) {
+            self.runs = vec![run];
+            return;
+        }
+        let hides = |block| below.contains(block);
+        let mut blocks = run.blocks.blocks().peekable();
+        if run.data.is_some() || blocks.clone().all(hides) {
+            return self.put(LayerRun { layer, run, is_zero_marker: true });
+        }
+        while let Some(first) = blocks.next() {
+            let mut count = 1;
+            while blocks.next_if(|block| hides(*block) == hides(first)).is_some() {
+                count += 1;
+            }
+            let blocks = BlockRange::new(first, count).expect("a part of the run");
+            self.put(LayerRun { layer, run: Run::zeros(blocks), is_zero_marker: hides(first) });
+        }
+    }
+}
+
+impl Store {
+    /// Like [`Self::apply`], for a volume with layers whose head has `view`. Zeroing blocks that show no lower-layer
+    /// data records no zero markers, so repeated TRIMs of unused space take no metadata.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn apply_through(&mut self, write: OrderedWrite, view: &View) -> Result<Ticket, ApplyError> {
+        if write.run.data.is_some() || write.chunk.layer == LayerId(0) {
+            return self.apply(write);
+        }
+        let entry = self.chunks.get(&stack_of(write.chunk));
+        let below = entry.map(|entry| entry.with_pending().written_below(view, write.chunk.layer, write.chunk.index));
+        let below = below.unwrap_or(BlockSet::EMPTY);
+        self.apply_over(write, &below)
+    }
+
+    /// Like [`Self::fix_chunk`], for a chunk stack with layers. `above` holds the differing runs of layers above 0.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn fix_stack(&mut self, fix: Fix, above: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
+        self.chunk_state(fix.pg, fix.chunk)?;
+        let kind = if fix.version.is_some() { Kind::Fix } else { Kind::Remove };
+        let mut record = Record::new(kind, fix.pg, fix.chunk);
+        if let Some(version) = fix.version {
+            record.version = version;
+            record.runs = fix.runs;
+            above.into_iter().for_each(|change| record.put(change));
+        }
+        record.operations.entries = fix.operations;
+        self.submit(record, Lane::Replication)
+    }
+
+    /// Like [`Self::write_blocks`], for any layers of an unsynced chunk stack.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn write_layers(&mut self, pg: PgId, stack: ChunkId, runs: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
+        if self.chunk_state(pg, stack)? != ChunkState::Unsynced {
+            return Err(ApplyError::WrongState { chunk: stack, needs: "unsynced" });
+        }
+        let mut record = Record::new(Kind::Blocks, pg, stack);
+        runs.into_iter().for_each(|change| record.put(change));
+        self.submit(record, Lane::Replication)
+    }
+
+    /// Whether these blocks of a chunk can be written without allocating space (S4).
+    pub fn is_allocated(&self, chunk: ChunkId, range: BlockRange) -> bool {
+        let Some(entry) = self.chunks.get(&stack_of(chunk)) else { return false };
+        if chunk.layer == LayerId(0) {
+            return entry.claimed;
+        }
+        let layer = entry.visible().layers.as_ref().and_then(|layers| layers.find(chunk.layer));
+        layer.is_some_and(|layer| range.blocks().all(|block| layer.find(block).is_some()))
+    }
+
+    /// Reserves `blocks` slots for layers above 0, leaving `keep` units free. Returns `false` if there is no space.
+    /// Each write has its own reservation, released when the write is applied or abandoned (L14). Not persisted.
+    pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
+        let more = self.packed.units_needed(blocks).saturating_sub(self.space.for_slots);
+        if more > 0 && self.space.available() < more + keep {
+            return false;
+        }
+        self.packed.reserve(pg, blocks);
+        self.update_reserved_units();
+        true
+    }
+
+    /// Releases `blocks` slots reserved by [`Self::reserve_blocks`], or all of the PG's if `None`.
+    pub fn release_blocks(&mut self, pg: PgId, blocks: Option<usize>) {
+        self.packed.release(pg, blocks);
+        self.update_reserved_units();
+    }
+
+    /// Recomputes how many free units are needed for reserved slots that do not fit into existing packed units.
+    pub(in crate::store) const fn update_reserved_units(&mut self) {
+        self.space.for_slots = self.packed.units_needed(0);
+    }
+
+    /// Merges layers that `trees` treats as one, in up to `limit` chunk stacks after `after`. Returns the last stack
+    /// examined, or `None` at the end. All servers must know the trees (L11). Skips unsynced stacks and those for which
+    /// `stays` is true.
+    ///
+    /// # Errors
+    /// Only when the store is poisoned.
+    pub fn merge_some<'a>(
+        &mut self,
+        trees: impl Fn(VtreeId) -> Option<&'a Tree>,
+        stays: impl Fn(PgId, ChunkId) -> bool,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<Option<ChunkId>, ApplyError> {
+        let (mut last, mut looked) = (after, 0);
+        while looked < limit {
+            let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+            let Some((id, entry)) = self.chunks.range((from, Bound::Unbounded)).next() else { return Ok(None) };
+            let Some(tree) = trees(id.vtree).filter(|tree| !tree.gone.is_empty()) else {
+                // Skip the whole tree, which may have a million chunk stacks.
+                last = Some(ChunkId { vtree: id.vtree, layer: LayerId(u32::MAX), index: ChunkIndex(u64::MAX) });
+                continue;
+            };
+            (last, looked) = (Some(*id), looked + 1);
+            let dropping = self.pgs.get(&entry.pg).is_some_and(|pg| pg.dropping);
+            let merges = merges(tree, entry.visible(), id.index);
+            // A pending layer 0 write may still move the chunk to another unit.
+            let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
+            if merges.is_empty()
+                || moves
+                || dropping
+                || stays(entry.pg, *id)
+                || !matches!(entry.state(), ChunkState::At(_))
+            {
+                continue;
+            }
+            let mut record = Record::new(Kind::Blocks, entry.pg, *id);
+            record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
+            self.submit(record, Lane::Replication)?;
+        }
+        Ok(last)
+    }
+
+    /// Returns the digests of a chunk stack's live layers, including pending changes.
+    pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
+        let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
+        let mut all = entry.with_pending();
+        let merges = merges(tree, &all, stack.index);
+        if !merges.is_empty() {
+            let mut record = Record::new(Kind::Blocks, entry.pg, stack);
+            record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
+            all.apply(&record, None, 0, &mut Vec::new());
+        }
+        let living = |layer| match tree.resolve(layer) {
+            LayerResolution::Live(living) => living,
+            LayerResolution::Unreferenced | LayerResolution::Newer => layer,
+        };
+        let base = all.checksums.iter().map(|checksums| LayerSums {
+            layer: living(LayerId(0)),
+            written: all.written.0,
+            zeroed: [0; BLOCK_WORDS],
+            sums: all.written.iter().map(|block| checksums[usize::from(block)]).collect(),
+        });
+        let above = all.layers.iter().flat_map(|layers| &layers.all).map(|layer| {
+            let living = living(layer.number);
+            // Replicas that merged at other times may have extra zero markers, so count only those that hide data. For
+            // a layer that the tree does not know yet this cannot be decided, so count all.
+            let mut zeroed = layer.zeroed;
+            if tree.resolve(layer.number) != LayerResolution::Newer {
+                zeroed.intersect(&all.written_below(&tree.view(living), layer.number, stack.index));
+            }
+            let sums = layer.mappings().iter().map(|held| held.checksum).collect();
+            LayerSums { layer: living, written: layer.written().0, zeroed: zeroed.0, sums }
+        });
+        let says = |sums: &LayerSums| (sums.written, sums.zeroed) != ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
+        let mut sums: Vec<_> = base.chain(above).filter(says).collect();
+        sums.sort_unstable_by_key(|sums| sums.layer);
+        sums
+    }
+
+    /// Lists a chunk stack's layers in ascending order, including pending changes.
+    pub fn layers_of(&self, stack: ChunkId) -> Vec<LayerId> {
+        let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
+        let all = entry.with_pending();
+        let base = (!all.written.is_empty()).then_some(LayerId(0));
+        base.into_iter().chain(all.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
+    }
+
+    /// Returns the layer that supplies a block in `view` and the block's checksum, or `None` if the block reads as
+    /// zeros.
+    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Option<(LayerId, u32)> {
+        let all = self.chunks.get(&stack)?.with_pending();
+        let sees = |layer| block < view.blocks(layer, stack.index);
+        let mut above = all.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number));
+        if let Some(layer) = above.find(|layer| layer.zeroed.contains(block) || layer.find(block).is_some()) {
+            return Some((layer.number, layer.find(block)?.checksum));
+        }
+        let here = all.written.contains(block) && sees(LayerId(0));
+        Some((LayerId(0), all.checksums.filter(|_| here)?[usize::from(block)]))
+    }
+
+    /// Assigns a slot to each block that the record writes above layer 0: its existing slot, or a free one. Returns the
+    /// newly allocated slots (S4).
+    pub(in crate::store) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
+        let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };
+        let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
+        let layers = self.chunks.get(&record.chunk).and_then(|entry| entry.visible().layers.as_ref());
+        let known = |layer| layers.and_then(|layers| layers.find(layer));
+        let data = above.runs.iter().filter(|change| change.run.data.is_some());
+        let slots: Vec<_> = data
+            .flat_map(|change| {
+                let layer = known(change.layer);
+                change.run.blocks.blocks().map(move |block| layer?.find(block).map(BlockMapping::slot))
+            })
+            .collect();
+        let missing = slots.iter().filter(|slot| slot.is_none()).count();
+        let owed = self.packed.units_needed(missing).saturating_sub(self.space.for_slots);
+        if missing > 0 && owed > self.space.available() {
+            return Err(no_space);
+        }
+        // The units taken below may be ones held for slot reservations. The check above ensures that those reservations
+        // still fit.
+        self.space.for_slots = 0;
+        while self.packed.count() < missing {
+            // Use an id that has no reservation, so that a unit reserved for layer 0 is not consumed.
+            let chunk = ChunkId { layer: LayerId(u32::MAX), ..record.chunk };
+            let Some(unit) = self.space.allocate(record.pg, chunk) else {
+                self.update_reserved_units();
+                return Err(no_space);
+            };
+            self.packed.add(unit);
+        }
+        self.update_reserved_units();
+        if missing >= LARGE_BLOCKS && missing == slots.len() && above.runs.len() == 1 {
+            let mut stretch = self.packed.allocate_contiguous(missing);
+            if stretch.is_empty()
+                && !self.space.is_below(CONTIGUOUS_ABOVE)
+                && let Some(unit) = self.space.allocate_optional()
+            {
+                self.packed.add(unit);
+                stretch = self.packed.allocate_contiguous(missing);
+            }
+            if !stretch.is_empty() {
+                (above.slots, above.is_contiguous) = (stretch.clone(), true);
+                self.update_reserved_units();
+                return Ok(stretch);
+            }
+        }
+        let mut fresh = Vec::with_capacity(missing);
+        for slot in slots {
+            let slot = slot.or_else(|| {
+                let slot = self.packed.allocate()?;
+                fresh.push(slot);
+                Some(slot)
+            });
+            above.slots.extend(slot);
+        }
+        self.update_reserved_units();
+        Ok(fresh)
+    }
+
+    /// Frees the slots that were allocated for a change which was then refused.
+    pub(in crate::store) fn free_slots(&mut self, slots: Vec<BlockSlot>) {
+        for slot in slots {
+            if self.packed.deallocate(slot.unit, &slot.as_set()) {
+                self.space.deallocate(slot.unit, false);
+            }
+        }
+        self.update_reserved_units();
+    }
+}
+
+impl Chunk {
+    /// Returns a copy of the state with all pending changes applied.
+    fn with_pending(&self) -> Stable {
+        let mut all = self.visible().clone();
+        if !self.has_visible_copy() {
+            self.pending.iter().for_each(|pending| all.apply(&pending.record, None, 0, &mut Vec::new()));
+        }
+        all
+    }
+}
+
+impl Stable {
+    /// Returns the blocks with data that `view` would show if `layer` and all layers above it were empty.
+    fn written_below(&self, view: &View, layer: LayerId, index: ChunkIndex) -> BlockSet {
+        let seen = |layer| BlockRange::new(0, view.blocks(layer, index)).map_or(BlockSet::EMPTY, BlockSet::from_range);
+        let mut below = self.written;
+        below.intersect(&seen(LayerId(0)));
+        let layers = self.layers.iter().flat_map(|layers| &layers.all);
+        for lower in layers.take_while(|lower| lower.number < layer) {
+            let (mut written, mut zeroed) = (lower.written(), lower.zeroed);
+            written.intersect(&seen(lower.number));
+            zeroed.intersect(&seen(lower.number));
+            below.intersect(&zeroed.complement());
+            below.add(&written);
+        }
+        below
+    }
+}
+
+/// Returns all merges that `tree` allows in this chunk stack, in order.
+fn merges(tree: &Tree, stable: &Stable, index: ChunkIndex) -> Vec<Merge> {
+    let base = (!stable.written.is_empty()).then_some(LayerId(0));
+    let above = stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number);
+    let mut present: Vec<_> = base.into_iter().chain(above).collect();
+    let mut merges = Vec::new();
+    while let Some(merge) = tree.next_merge(&present, index) {
+        present.retain(|layer| *layer != merge.from);
+        if let Some(into) = merge.into
+            && let Err(at) = present.binary_search(&into)
+        {
+            present.insert(at, into);
+        }
+        merges.push(merge);
+    }
+    merges
+}

@@ -1,0 +1,96 @@
+//! The newest configuration of each placement group that this device has acted in, or is about to (S19).
+//!
+//! A restored MDM knows only the configurations in its backup, and learns later ones from these rows. They share a
+//! database with the chunk table, so both are lost together: a device without its data must not claim membership in a
+//! PG.
+//!
+//! Row in `configs`, key as in `pgs`: format u8, then the fields of [`PersistedConfig`] in their order.
+
+use pflex_proto::{
+    codec::{CodecError, Reader, Wire as _},
+    ids::{ClusterGeneration, DeviceId, Epoch, Member, PgId, VolatilityId, VtreeId},
+    pb::KnownTree,
+    wire_fields,
+};
+
+use super::{Batch, Committed, Table};
+use crate::store::{Store, error::MetaError, pg_state::row_key};
+
+const ROW_FORMAT: u8 = 1;
+
+/// A PG configuration as this device persists it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PersistedConfig {
+    /// The cluster generation in which it was made. Takes precedence over the epoch when configurations are compared.
+    pub generation: ClusterGeneration,
+    /// The PG's epoch within that generation.
+    pub epoch: Epoch,
+    /// The primary, if there is one.
+    pub primary: Option<DeviceId>,
+    /// The replicas that have every acknowledged write.
+    pub in_sync: Vec<Member>,
+    /// The devices assigned to hold replicas.
+    pub replicas: Vec<DeviceId>,
+    /// The volatility id, which is sent with write acknowledgements (S14).
+    pub volatility: VolatilityId,
+    /// This device is the primary and may have served IO in this epoch (S11).
+    pub served: bool,
+}
+
+wire_fields!(PersistedConfig { generation, epoch, primary, in_sync, replicas, volatility, served });
+
+impl PersistedConfig {
+    /// Returns the sort key: a newer configuration has a greater key.
+    pub const fn order(&self) -> (ClusterGeneration, Epoch) {
+        (self.generation, self.epoch)
+    }
+
+    pub(in crate::store) fn encode_row(&self) -> Vec<u8> {
+        let mut out = vec![ROW_FORMAT];
+        self.encode(&mut out);
+        out
+    }
+
+    pub(in crate::store) fn decode_row(row: &[u8]) -> Result<Self, CodecError> {
+        let mut reader = Reader::new(row);
+        let format: u8 = reader.get()?;
+        if format != ROW_FORMAT {
+            return Err(CodecError::BadTag { what: "configuration row format", value: format.into() });
+        }
+        let known = reader.get()?;
+        reader.finish()?;
+        Ok(known)
+    }
+}
+
+impl Store {
+    /// Persists configurations atomically and calls `done` with the result. Calls complete in order.
+    pub fn persist_configs(&self, configs: &[(PgId, PersistedConfig)], done: Committed) {
+        self.persist_configs_and_trees(configs, &[], done);
+    }
+
+    /// Like [`Self::persist_configs`], and persists volume trees in the same batch (L13). `None` deletes a tree's row.
+    pub fn persist_configs_and_trees(
+        &self,
+        configs: &[(PgId, PersistedConfig)],
+        trees: &[(VtreeId, Option<KnownTree>)],
+        done: Committed,
+    ) {
+        let row = |(pg, known): &(PgId, PersistedConfig)| (Table::Configs, row_key(*pg), Some(known.encode_row()));
+        let batch =
+            Batch { rows: configs.iter().map(row).chain(trees.iter().map(super::snapshot_trees::row)).collect() };
+        self.commit(batch, done);
+    }
+
+    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede the
+    /// removal of the PG's data, so that a partial replica never claims membership (S19).
+    pub fn delete_config(&self, pg: PgId, done: Committed) {
+        let batch = Batch { rows: vec![(Table::Configs, row_key(pg), None)] };
+        self.commit(batch, done);
+    }
+
+    /// Poisons the store after `persist_configs` or `delete_config` failed, because the durable state is then unknown.
+    pub fn on_persist_failed(&mut self, error: MetaError) {
+        self.fail("a metadata commit", error);
+    }
+}

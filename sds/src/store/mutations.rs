@@ -1,0 +1,435 @@
+//! The store's mutating operations. Each change is fully validated before it has any effect (S4), then made visible to
+//! later reads and listings, and handed to the pipeline that makes it durable.
+
+use std::sync::Arc;
+
+use pflex_proto::ids::{ChunkId, OperationId, PgId, Sequence, Version, VolatilityId, VtreeId};
+
+use super::{
+    DirtyKey, DropProgress, Stats, Store,
+    block_bitmap::BlockSet,
+    chunk_state::{Chunk, Pending, Stable},
+    error::ApplyError,
+    journal::{
+        record::{Kind, MAX_OPERATIONS, Record},
+        ring_buffer::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
+    },
+    layers::write_and_merge::stack_of,
+    types::{
+        BlockRange, ChunkEntry, ChunkState, Client, Fix, Lane, Operation, OperationSnapshot, OrderedWrite, Run, Ticket,
+    },
+    write_pipeline::Work,
+};
+
+impl Store {
+    /// Applies an ordered write: data, version and operation id in one atomic step (S4, S7).
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn apply(&mut self, write: OrderedWrite) -> Result<Ticket, ApplyError> {
+        self.apply_over(write, &BlockSet::EMPTY.complement())
+    }
+
+    /// Applies an ordered write. `below` is the set of blocks with data visible from lower layers; zero markers are
+    /// recorded only for those.
+    pub(super) fn apply_over(&mut self, write: OrderedWrite, below: &BlockSet) -> Result<Ticket, ApplyError> {
+        let stack = stack_of(write.chunk);
+        let state = self.chunk_state(write.pg, stack)?;
+        match state {
+            ChunkState::Unsynced => return Err(ApplyError::WrongState { chunk: write.chunk, needs: "synced" }),
+            ChunkState::At(present) if present >= write.version => {
+                return Err(ApplyError::StaleVersion { chunk: write.chunk, present, offered: write.version });
+            }
+            ChunkState::At(_) | ChunkState::Absent => {}
+        }
+        let mut record = Record::new(Kind::Write, write.pg, stack);
+        record.version = write.version;
+        record.watermark = write.watermark;
+        record.volatility = write.volatility;
+        record.write(write.chunk, write.run, below);
+        let Client { sdc, volume } = write.origin.client;
+        let client = Client { sdc, volume };
+        record.operations = OperationSnapshot {
+            entries: vec![Operation { client, id: write.origin.operation, version: write.version, chunk: stack }],
+            low_waters: vec![(client, write.origin.low_water)],
+        };
+        self.submit(record, write.lane)
+    }
+
+    /// Makes a chunk of an in-sync replica equal to the primary's, operation ids included, in one atomic step (S1, S7).
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn fix_chunk(&mut self, fix: Fix) -> Result<Ticket, ApplyError> {
+        self.fix_stack(fix, Vec::new())
+    }
+
+    /// Marks a chunk of a joining replica as unsynced, creating it if missing. It matches no version until
+    /// [`Self::set_version`] (S10).
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn mark_unsynced(&mut self, pg: PgId, chunk: ChunkId) -> Result<Ticket, ApplyError> {
+        self.chunk_state(pg, chunk)?;
+        self.submit(Record::new(Kind::MarkUnsynced, pg, chunk), Lane::Replication)
+    }
+
+    /// Writes blocks of an unsynced chunk. They become durable after the unsynced mark, even if the caller did not wait
+    /// for the mark.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn write_blocks(&mut self, pg: PgId, chunk: ChunkId, runs: Vec<Run>) -> Result<Ticket, ApplyError> {
+        if self.chunk_state(pg, chunk)? != ChunkState::Unsynced {
+            return Err(ApplyError::WrongState { chunk, needs: "unsynced" });
+        }
+        let mut record = Record::new(Kind::Blocks, pg, chunk);
+        record.runs = runs;
+        self.submit(record, Lane::Replication)
+    }
+
+    /// Completes the resync of a chunk, which then equals the primary's at `version`. `None` removes the chunk.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn set_version(&mut self, pg: PgId, chunk: ChunkId, version: Option<Version>) -> Result<Ticket, ApplyError> {
+        self.chunk_state(pg, chunk)?;
+        let kind = if version.is_some() { Kind::SetVersion } else { Kind::Remove };
+        let mut record = Record::new(kind, pg, chunk);
+        record.version = version.unwrap_or(Version::ZERO);
+        self.submit(record, Lane::Replication)
+    }
+
+    /// Rewrites corrupt blocks with data that another replica had at `version` (S13). The chunk's version does not
+    /// change.
+    ///
+    /// # Errors
+    /// [`ApplyError::WrongState`] if the chunk is not at `version`. The store is unchanged on error.
+    pub fn repair(&mut self, pg: PgId, chunk: ChunkId, version: Version, run: Run) -> Result<Ticket, ApplyError> {
+        let stack = stack_of(chunk);
+        if self.chunk_state(pg, stack)? != ChunkState::At(version) {
+            return Err(ApplyError::WrongState { chunk, needs: "at the version of the repair" });
+        }
+        let mut record = Record::new(Kind::Blocks, pg, stack);
+        record.write(chunk, run, &BlockSet::EMPTY.complement());
+        self.submit(record, Lane::Replication)
+    }
+
+    /// Replaces a PG's operation table, its watermark, which may decrease (S1), and the watermark's volatility id (S14,
+    /// S25). After recovery the PG's highest sequence is at least `last`.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn replace_operations(
+        &mut self,
+        pg: PgId,
+        operations: OperationSnapshot,
+        watermark: Sequence,
+        volatility: VolatilityId,
+        last: Sequence,
+    ) -> Result<Ticket, ApplyError> {
+        let mut record = Record::new(Kind::ReplaceOperations, pg, ChunkId::default());
+        (record.operations, record.watermark, record.volatility) = (operations, watermark, volatility);
+        record.version.sequence = last;
+        self.submit(record, Lane::Replication)
+    }
+
+    /// Removes all chunks of a deleted volume tree from a PG, without tombstones. Returns the last ticket, or `None` if
+    /// there were no chunks.
+    ///
+    /// # Errors
+    /// Only when the store is poisoned or the PG is being dropped.
+    pub fn trim_volume(&mut self, pg: PgId, vtree: VtreeId) -> Result<Option<Ticket>, ApplyError> {
+        let first = ChunkId { vtree, ..ChunkId::default() };
+        let of_tree = self.chunks.range(first..).take_while(|(chunk, _)| chunk.vtree == vtree);
+        let chunks: Vec<_> = of_tree.filter(|(_, entry)| entry.pg == pg).map(|(chunk, _)| *chunk).collect();
+        self.remove_chunks(pg, &chunks)
+    }
+
+    /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number removed;
+    /// 0 means that none are left. Skips unsynced chunks, because a resync is writing them.
+    ///
+    /// # Errors
+    /// Only when the store is poisoned.
+    pub fn trim_tree(&mut self, vtree: VtreeId, limit: usize) -> Result<usize, ApplyError> {
+        let first = ChunkId { vtree, ..ChunkId::default() };
+        let of_tree = self.chunks.range(first..).take_while(|(chunk, _)| chunk.vtree == vtree);
+        let here = |pg: PgId| self.pgs.get(&pg).is_none_or(|pg| !pg.dropping);
+        let synced = of_tree.filter(|(_, entry)| matches!(entry.state(), ChunkState::At(_)) && here(entry.pg));
+        let chunks: Vec<_> = synced.take(limit).map(|(chunk, entry)| (entry.pg, *chunk)).collect();
+        for (pg, chunk) in &chunks {
+            self.remove_chunks(*pg, &[*chunk])?;
+        }
+        Ok(chunks.len())
+    }
+
+    /// Drops the operation ids of clients for which `gone` is true, because their volumes are deleted. The next
+    /// checkpoint persists this; after an earlier crash the ids reappear and are dropped again.
+    pub fn forget_clients(&mut self, gone: impl Fn(Client) -> bool) {
+        for (pg, entry) in &mut self.pgs {
+            if entry.visible.forget(&gone) | entry.durable.forget(&gone) {
+                self.dirty.mark(DirtyKey::Pg(*pg), self.pipeline.folded);
+            }
+        }
+    }
+
+    /// Removes a PG: chunks, operation ids and watermark. Changes to the PG are refused until the removal is durable.
+    ///
+    /// # Errors
+    /// Only when the store is poisoned or the PG is already being dropped.
+    pub fn drop_pg(&mut self, pg: PgId) -> Result<Ticket, ApplyError> {
+        let chunks = self.first_chunks(pg, usize::MAX);
+        self.remove_chunks(pg, &chunks)?;
+        self.space.release(pg);
+        self.release_blocks(pg, None);
+        let ticket = self.submit(Record::new(Kind::DropPg, pg, ChunkId::default()), Lane::Replication)?;
+        if let Some(entry) = self.pgs.get_mut(&pg) {
+            entry.dropping = true;
+        }
+        Ok(ticket)
+    }
+
+    /// Removes up to `limit` chunks of a PG without tombstones, or the PG itself once it has no chunks. Call
+    /// [`Self::delete_config`] first, then repeat this call until it returns [`DropProgress::All`].
+    ///
+    /// # Errors
+    /// Only when the store is poisoned.
+    pub fn drop_some(&mut self, pg: PgId, limit: usize) -> Result<DropProgress, ApplyError> {
+        let Some(entry) = self.pgs.get(&pg) else { return Ok(DropProgress::All) };
+        if entry.dropping {
+            return Ok(DropProgress::Last);
+        }
+        let chunks = self.first_chunks(pg, limit);
+        if chunks.is_empty() {
+            return self.drop_pg(pg).map(|_| DropProgress::Last);
+        }
+        self.remove_chunks(pg, &chunks).map(|_| DropProgress::Some)
+    }
+
+    /// Purges tombstones with a sequence up to `through`. Every replica of the PG must be past that sequence; a lagging
+    /// replica would otherwise keep the old chunk.
+    ///
+    /// # Errors
+    /// Only when the store is poisoned or the PG is being dropped.
+    pub fn forget_tombstones(&mut self, pg: PgId, through: Sequence) -> Result<Option<Ticket>, ApplyError> {
+        let is_tombstone = |entry: &Chunk| {
+            entry.pg == pg
+                && entry.pending.is_empty()
+                && !entry.claimed
+                && entry.stable.layers.is_none()
+                && !entry.stable.unsynced
+                && entry.stable.version.sequence <= through
+        };
+        let of_pg = self.chunks.iter().filter(|(_, entry)| is_tombstone(entry));
+        let chunks: Vec<_> = of_pg.map(|(chunk, _)| *chunk).collect();
+        let mut last = None;
+        for chunk in chunks {
+            // The chunk's operation ids are still needed to detect retries (S7).
+            let operations =
+                self.operations(pg).entries.into_iter().filter(|operation| operation.chunk == chunk).collect();
+            last = Some(self.fix_chunk(Fix { pg, chunk, version: None, runs: Vec::new(), operations })?);
+        }
+        Ok(last)
+    }
+
+    /// Returns up to `limit` chunks of a PG, including tombstones and unsynced chunks.
+    fn first_chunks(&self, pg: PgId, limit: usize) -> Vec<ChunkId> {
+        let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
+        let synced = pg.above(None).map(|(chunk, _)| chunk);
+        pg.unsynced().iter().copied().chain(synced).take(limit).collect()
+    }
+
+    fn remove_chunks(&mut self, pg: PgId, chunks: &[ChunkId]) -> Result<Option<Ticket>, ApplyError> {
+        let mut last = None;
+        for chunk in chunks {
+            last = Some(self.submit(Record::new(Kind::Remove, pg, *chunk), Lane::Replication)?);
+        }
+        Ok(last)
+    }
+
+    /// Reserves a unit for a chunk that has none (S4), leaving `keep` units free. Returns `false` if there is no space.
+    /// Idempotent. The reservation lasts until the chunk is written or [`Self::release_reservations`] is called, and is
+    /// not persisted. For layers above 0 use [`Self::reserve_blocks`].
+    pub fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
+        self.chunks.get(&chunk).is_some_and(|entry| entry.claimed) || self.space.reserve(pg, chunk, keep)
+    }
+
+    /// Whether a change of this PG is waiting for journal space. Reads already see such a change, but it may not become
+    /// durable soon.
+    pub fn is_journal_blocked(&self, pg: PgId) -> bool {
+        self.pgs.get(&pg).is_some_and(|pg| pg.queued > 0)
+    }
+
+    /// Whether the chunk has a unit of its own, so that writing to it needs no space.
+    pub fn has_unit(&self, chunk: ChunkId) -> bool {
+        self.chunks.get(&chunk).is_some_and(|entry| entry.claimed)
+    }
+
+    /// Whether the store has any chunk of this volume tree.
+    pub fn has_chunk_of(&self, vtree: VtreeId) -> bool {
+        self.chunks
+            .range(ChunkId { vtree, ..ChunkId::default() }..)
+            .next()
+            .is_some_and(|(chunk, _)| chunk.vtree == vtree)
+    }
+
+    /// Releases a chunk's unused space reservation.
+    pub fn release_reservation(&mut self, pg: PgId, chunk: ChunkId) {
+        self.space.release_one(pg, chunk);
+    }
+
+    /// Releases all unused space reservations of a PG.
+    pub fn release_reservations(&mut self, pg: PgId) {
+        self.space.release(pg);
+        self.release_blocks(pg, None);
+    }
+
+    /// Lists a PG's chunks with a sequence greater than `above` (all if `None`), plus all unsynced chunks. Includes
+    /// tombstones and reflects pending changes.
+    pub fn versions(&self, pg: PgId, above: Option<Sequence>) -> Vec<ChunkEntry> {
+        let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
+        let synced = pg.above(above).map(|(chunk, version)| ChunkEntry { chunk, version: Some(version) });
+        synced.chain(pg.unsynced().iter().map(|chunk| ChunkEntry { chunk: *chunk, version: None })).collect()
+    }
+
+    /// Returns a chunk's entry including pending changes, or `None` if the chunk does not exist.
+    pub fn chunk(&self, chunk: ChunkId) -> Option<ChunkEntry> {
+        let state = self.chunks.get(&chunk)?.state();
+        (state != ChunkState::Absent).then(|| ChunkEntry { chunk, version: state.version() })
+    }
+
+    /// Returns the version and chunk of the write that executed an operation, if it is known (S7).
+    pub fn find_operation(&self, pg: PgId, client: Client, id: OperationId) -> Option<(Version, ChunkId)> {
+        self.pgs.get(&pg)?.visible.find(client, id)
+    }
+
+    /// A placement group's operation table.
+    pub fn operations(&self, pg: PgId) -> OperationSnapshot {
+        self.pgs.get(&pg).map(|pg| pg.visible.snapshot()).unwrap_or_default()
+    }
+
+    /// Returns a PG's latest watermark and its volatility id.
+    pub fn watermark(&self, pg: PgId) -> Option<(Sequence, VolatilityId)> {
+        Some(self.pgs.get(&pg)?.visible.watermark())
+    }
+
+    /// Counts and sizes.
+    pub fn stats(&self) -> Stats {
+        let mut stats = self.pipeline.stats();
+        stats.units_total = self.space.total();
+        stats.units_available = self.space.available() as u32;
+        stats.units_unbacked = self.space.unbackable() as u32;
+        stats.units_reserved = self.space.reserved() as u32;
+        stats.units_quarantined = (self.space.quarantined + self.space.discarding) as u32;
+        stats.journal_bytes = self.ring.bytes();
+        stats.journal_used_bytes = self.ring.used();
+        stats.blocks_packed = self.packed.free() as u64;
+        stats.layers = self.layers as u64;
+        stats.chunks = self.chunks.len() as u64;
+        stats.dirty = self.dirty.len() as u64;
+        stats.checkpoints = self.checkpoint.completed();
+        stats.durable_groups = self.pipeline.folded.sequence;
+        stats
+    }
+
+    /// Lists the volume trees that have chunks in this store.
+    pub fn vtrees(&self) -> Vec<VtreeId> {
+        let (mut trees, mut from) = (Vec::new(), Some(ChunkId::default()));
+        while let Some((chunk, _)) = from.and_then(|from| self.chunks.range(from..).next()) {
+            trees.push(chunk.vtree);
+            // Skip to the next tree: each may have a million chunks.
+            from = chunk.vtree.0.checked_add(1).map(|next| ChunkId { vtree: VtreeId(next), ..ChunkId::default() });
+        }
+        trees
+    }
+
+    /// Returns the chunk's visible state, or an error if the chunk belongs to another PG.
+    pub(super) fn chunk_state(&self, pg: PgId, chunk: ChunkId) -> Result<ChunkState, ApplyError> {
+        match self.chunks.get(&chunk) {
+            Some(entry) if entry.pg != pg && entry.state() != ChunkState::Absent => {
+                Err(ApplyError::WrongPg { chunk, present: entry.pg, offered: pg })
+            }
+            Some(entry) => Ok(entry.state()),
+            None => Ok(ChunkState::Absent),
+        }
+    }
+
+    /// Entry point of every change: runs the common checks, allocates space if needed, makes the change visible and
+    /// queues it for the journal.
+    pub(super) fn submit(&mut self, mut record: Record, lane: Lane) -> Result<Ticket, ApplyError> {
+        if let Some(poison) = &self.poison {
+            return Err(poison.clone().into());
+        }
+        if self.pgs.get(&record.pg).is_some_and(|pg| pg.dropping) {
+            return Err(ApplyError::Dropping { pg: record.pg });
+        }
+        let above = record.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run);
+        if !record.runs.iter().chain(above).all(Run::is_well_formed) {
+            return Err(ApplyError::BadRun { chunk: record.chunk });
+        }
+        if self.chunks.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
+            // Rewrite the record as zeroing the whole chunk, which frees the unit.
+            record.runs = vec![Run::zeros(BlockRange::WHOLE)];
+        }
+        let bytes = record.encoded_bytes(false);
+        let limit = MAX_GROUP_BYTES - HEADER_BYTES;
+        if bytes > limit || record.operations.entries.len() > MAX_OPERATIONS {
+            return Err(ApplyError::TooLarge { bytes, limit });
+        }
+        if record.upper.is_some()
+            && self.allow_layers().is_err()
+            && let Some(poison) = &self.poison
+        {
+            return Err(poison.clone().into());
+        }
+        if record.kind.is_chunk_change() {
+            let slots = self.assign_slots(&mut record)?;
+            if let Err(error) = self.claim_unit(&mut record) {
+                self.free_slots(slots);
+                return Err(error);
+            }
+        }
+        let ticket = self.pipeline.next_ticket();
+        let record = Arc::new(record);
+        self.make_visible(ticket, &record);
+        let pg = self.pgs.entry(record.pg).or_default();
+        pg.begin(ticket);
+        // While earlier changes of the PG wait in a lane, use the same lane to preserve their order.
+        let lane = if pg.queued > 0 { pg.lane.unwrap_or(lane) } else { lane };
+        pg.queued += 1;
+        pg.lane = Some(lane);
+        self.pipeline.queue(Work { ticket, ring_bytes: Ring::cost(bytes), record, lane });
+        self.advance();
+        Ok(ticket)
+    }
+
+    /// Allocates a unit for a chunk that gets its first data, or records that the chunk releases its unit (S4).
+    fn claim_unit(&mut self, record: &mut Record) -> Result<(), ApplyError> {
+        let claimed = self.chunks.get(&record.chunk).is_some_and(|entry| entry.claimed);
+        if record.has_data() && (!claimed || record.empties_chunk()) {
+            let taken = self.space.allocate(record.pg, record.chunk);
+            record.unit = Some(taken.ok_or(ApplyError::NoSpace { device: self.superblock.uuid })?);
+        }
+        let entry =
+            self.chunks.entry(record.chunk).or_insert_with(|| Box::new(Chunk::new(record.pg, Stable::default())));
+        entry.pg = record.pg;
+        if record.empties_chunk() || record.merges_base_layer() {
+            entry.claimed = false;
+        }
+        entry.claimed |= record.has_data();
+        Ok(())
+    }
+
+    /// Makes a change visible to reads and listings.
+    fn make_visible(&mut self, ticket: Ticket, record: &Arc<Record>) {
+        let pg = self.pgs.entry(record.pg).or_default();
+        pg.visible.apply(record);
+        if let Some(chunk) = self.chunks.get_mut(&record.chunk)
+            && record.kind.is_chunk_change()
+        {
+            let old = chunk.state();
+            chunk.push_pending(Pending { ticket, record: Arc::clone(record) });
+            pg.reindex(record.chunk, old, chunk.state());
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! PG split: reassigns a device's chunks when a pool's PG count grows (S25).
+//!
+//! With `n` PGs a chunk belongs to PG `hash & (n - 1)`, so doubling splits PG `i` into `i` and `i + n`. Both inherit
+//! the parent's watermark, highest sequence and client low-water marks, and the operation ids of their own chunks.
+//!
+//! The split is one metadata batch, committed while no change is pending and no checkpoint runs. It holds the row of
+//! every PG of the pool, the configurations of the new PGs (data without a configuration counts as a partial replica),
+//! and the PG count in the device row. Chunk rows and journal records are not rewritten: the count determines a chunk's
+//! PG, whichever PG they name.
+
+use std::{
+    collections::BTreeMap,
+    task::{Context, Poll},
+};
+
+use pflex_proto::{
+    codec::{CodecError, Reader, Wire},
+    geometry::pg_of,
+    ids::{ChunkId, PgId, PgIndex, PoolId},
+    wire_fields,
+};
+use tokio::sync::oneshot;
+
+use super::{
+    Store,
+    error::Poison,
+    journal::checkpoint::device_row,
+    meta::{Batch, Table, pg_configs::PersistedConfig},
+    pg_state,
+    types::{ChunkState, Durable},
+};
+
+/// The PG count by which a pool's chunks are assigned to PGs on this device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PoolPgCount {
+    /// The pool.
+    pub pool: PoolId,
+    /// The number of PGs; a power of two.
+    pub pg_count: u32,
+}
+
+impl PoolPgCount {
+    /// Returns the current PG of a chunk that was in `pg` before a split. PGs of other pools are returned unchanged.
+    pub fn pg_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
+        if pg.pool != self.pool {
+            return pg;
+        }
+        PgId { pool: pg.pool, index: pg_of(chunk.vtree, chunk.index, self.pg_count) }
+    }
+
+    /// Returns the new PGs that split off `pg` when the count grew from `from`, excluding `pg` itself.
+    pub fn children(&self, pg: PgId, from: u32) -> impl Iterator<Item = PgId> + use<> {
+        let (pool, to) = (self.pool, self.pg_count);
+        let others = (1..).map_while(move |step: u32| from.checked_mul(step)?.checked_add(pg.index.0));
+        let others = others.take_while(move |index| *index < to);
+        others
+            .filter(move |_| pg.pool == pool && pg.index.0 < from)
+            .map(move |index| PgId { pool, index: PgIndex(index) })
+    }
+}
+
+/// A pool's last PG split, as stored in the device row.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct PoolSplit {
+    pub(super) into: PoolPgCount,
+    /// Number of the first journal record after the split. Replay does not recreate a PG without a row from earlier
+    /// records.
+    pub(super) before: u64,
+}
+
+wire_fields!(PoolPgCount { pool, pg_count });
+
+/// Maximum pools in a device row: the current pool, and former pools that still have PGs on the device.
+const MAX_POOLS: usize = 1024;
+
+/// The last split of each pool that has PGs on this device, with the current pool last. A device may move to another
+/// pool and back while its old replicas still exist.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct PoolSplits(Vec<PoolSplit>);
+
+impl PoolSplits {
+    pub(super) fn get(&self, pool: PoolId) -> Option<PoolSplit> {
+        self.0.iter().find(|sorted| sorted.into.pool == pool).copied()
+    }
+
+    pub(super) fn last(&self) -> Option<PoolSplit> {
+        self.0.last().copied()
+    }
+
+    /// Returns a chunk's current PG. Rows and records from before a split name the parent PG.
+    pub(super) fn pg_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
+        self.get(pg.pool).map_or(pg, |sorted| sorted.into.pg_of(pg, chunk))
+    }
+
+    /// Returns the number of the last record before the latest split, a lower bound for record numbering after
+    /// recovery.
+    pub(super) fn newest_record(&self) -> u64 {
+        self.0.iter().map(|sorted| sorted.before - 1).max().unwrap_or_default()
+    }
+
+    /// Returns a copy with `sorted` as the last entry, without the pools for which `is_here` is false.
+    fn with(&self, sorted: PoolSplit, is_here: impl Fn(PoolId) -> bool) -> Self {
+        let others = self.0.iter().filter(|other| other.into.pool != sorted.into.pool && is_here(other.into.pool));
+        let others: Vec<_> = others.copied().collect();
+        // Drop the oldest entries beyond the limit. This is not expected, because stale replicas are removed after a
+        // minute.
+        let too_many = (others.len() + 1).saturating_sub(MAX_POOLS);
+        Self(others.into_iter().skip(too_many).chain([sorted]).collect())
+    }
+
+    /// Appends the end of the device row and returns the row format that it requires.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> u8 {
+        match self.0.as_slice() {
+            [] => 1,
+            [one] => {
+                one.encode(out);
+                2
+            }
+            all => {
+                (all.len() as u32).encode(out);
+                all.iter().for_each(|sorted| sorted.encode(out));
+                3
+            }
+        }
+    }
+
+    pub(super) fn decode(format: u8, reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        match format {
+            1 => Ok(Self::default()),
+            2 => Ok(Self(vec![reader.get()?])),
+            3 => Ok(Self(reader.list(MAX_POOLS)?)),
+            other => Err(CodecError::BadTag { what: "device row format", value: other.into() }),
+        }
+    }
+}
+
+impl Wire for PoolSplit {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.into.encode(out);
+        self.before.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let sorted = Self { into: reader.get()?, before: reader.get()? };
+        if !sorted.into.pg_count.is_power_of_two() {
+            let value = u64::from(sorted.into.pg_count);
+            return Err(CodecError::BadTag { what: "number of placement groups", value });
+        }
+        if sorted.before == 0 {
+            return Err(CodecError::BadTag { what: "first record after a PG split", value: 0 });
+        }
+        Ok(sorted)
+    }
+}
+
+impl Store {
+    /// Returns the device's current pool and its PG count, or `None` if not recorded yet.
+    pub fn pg_count(&self) -> Option<PoolPgCount> {
+        self.splits.last().map(|sorted| sorted.into)
+    }
+
+    /// Returns the PG count of `pool` on this device, or `None` if not recorded yet.
+    pub fn pg_count_of(&self, pool: PoolId) -> Option<PoolPgCount> {
+        self.splits.get(pool).map(|sorted| sorted.into)
+    }
+
+    /// Iterates over the PGs that have any state in this store.
+    pub fn pg_ids(&self) -> impl Iterator<Item = PgId> {
+        self.pgs.keys().copied()
+    }
+
+    /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for ring space.
+    pub const fn set_split_pending(&mut self, due: bool) {
+        self.checkpoint.set_paused(due);
+    }
+
+    /// Whether no checkpoint is running and no change waits for one, so that all pending changes have ring space.
+    pub fn is_checkpoint_idle(&self) -> bool {
+        !self.checkpoint.is_active() && !self.pipeline.has_waiting()
+    }
+
+    /// Whether no checkpoint is running and all submitted changes are durable.
+    pub fn is_quiesced(&self) -> bool {
+        self.is_checkpoint_idle() && self.pipeline.is_idle()
+    }
+
+    /// Splits a pool's `from` PGs into `into.pg_count` and persists `configs`, the new PGs' configurations. The owner
+    /// must hold no space reservations and submit no changes meanwhile. First waits for all earlier changes to become
+    /// durable, and returns their reports.
+    ///
+    /// # Errors
+    /// When the device is or goes out of service.
+    pub async fn split_pgs(
+        &mut self,
+        into: PoolPgCount,
+        from: u32,
+        configs: &[(PgId, PersistedConfig)],
+    ) -> Result<Vec<Durable>, Poison> {
+        let mut durable = Vec::new();
+        self.checkpoint.set_paused(true);
+        std::future::poll_fn(|context| self.poll_quiesced(context, &mut durable)).await?;
+        let sorted = PoolSplit { into, before: self.pipeline.records() };
+        let sorted = self.splits.with(sorted, |pool| self.pgs.keys().any(|pg| pg.pool == pool));
+        let tables = self.split_tables(into, from);
+        let mut rows = Vec::with_capacity(tables.len() + configs.len() + 1);
+        for (id, table) in &tables {
+            let record = self.pgs.get(id).or_else(|| self.pgs.get(&parent_pg(*id, from))).map_or(0, |pg| pg.record);
+            rows.push((Table::Pgs, pg_state::row_key(*id), Some(table.encode_row(record))));
+        }
+        #[cfg(test)]
+        if super::tests::is_planted(super::tests::Bug::SplitCountAlone) {
+            rows.clear();
+        }
+        rows.extend(
+            configs.iter().map(|(id, known)| (Table::Configs, pg_state::row_key(*id), Some(known.encode_row()))),
+        );
+        let row = device_row(self.superblock.generation, self.ring.tail, &sorted);
+        rows.push((Table::Devices, Vec::new(), Some(row)));
+        let (sender, committed) = oneshot::channel();
+        self.commit(Batch { rows }, Box::new(move |result| drop(sender.send(result))));
+        match committed.await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => self.fail("a metadata commit", error),
+            Err(closed) => self.fail("a metadata commit", closed),
+        }
+        if let Some(poison) = &self.poison {
+            return Err(poison.clone());
+        }
+        self.splits = sorted;
+        self.reassign_chunks(into, from, tables);
+        self.checkpoint.set_paused(false);
+        self.advance();
+        Ok(durable)
+    }
+
+    /// Ready when all submitted changes are durable and no checkpoint is running.
+    fn poll_quiesced(&mut self, context: &mut Context<'_>, durable: &mut Vec<Durable>) -> Poll<Result<(), Poison>> {
+        loop {
+            if let Some(poison) = &self.poison {
+                return Poll::Ready(Err(poison.clone()));
+            }
+            match self.poll_durable(context) {
+                Poll::Ready(Ok(more)) => durable.extend(more),
+                Poll::Ready(Err(poison)) => return Poll::Ready(Err(poison)),
+                #[cfg(test)]
+                Poll::Pending if super::tests::is_planted(super::tests::Bug::SplitDuringCheckpoint) => {
+                    return Poll::Ready(Ok(()));
+                }
+                Poll::Pending if self.is_quiesced() => return Poll::Ready(Ok(())),
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+
+    /// Builds the operation table of each PG after the split. Nothing is pending, so the visible and durable tables are
+    /// equal. A child PG that already exists keeps its own table and only gains the chunks.
+    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg_state::Operations> {
+        let mut tables = BTreeMap::new();
+        for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
+            let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
+            for child in children.chain([*id]) {
+                let mut table = entry.durable.clone();
+                table.retain_chunks(|chunk| into.pg_of(child, chunk) == child);
+                tables.insert(child, table);
+            }
+        }
+        tables
+    }
+
+    fn reassign_chunks(&mut self, into: PoolPgCount, from: u32, tables: BTreeMap<PgId, pg_state::Operations>) {
+        for (id, table) in tables {
+            self.space.release(id);
+            match self.pgs.get_mut(&id) {
+                Some(entry) => (entry.visible, entry.durable) = (table.clone(), table),
+                None => {
+                    let record = self.pgs.get(&parent_pg(id, from)).map_or(0, |whole| whole.record);
+                    self.pgs.insert(id, pg_state::Pg::new(record, table));
+                }
+            }
+        }
+        for (id, chunk) in &mut self.chunks {
+            let (before, now) = (chunk.pg, into.pg_of(chunk.pg, *id));
+            if now != before {
+                let state = chunk.state();
+                chunk.pg = now;
+                self.pgs.entry(before).or_default().reindex(*id, state, ChunkState::Absent);
+                self.pgs.entry(now).or_default().reindex(*id, ChunkState::Absent, state);
+            }
+        }
+    }
+}
+
+/// Returns the parent of `pg` at the time when the pool had `from` PGs.
+pub fn parent_pg(pg: PgId, from: u32) -> PgId {
+    PgId { index: PgIndex(pg.index.0 & (from - 1)), ..pg }
+}

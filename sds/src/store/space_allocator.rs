@@ -1,0 +1,424 @@
+//! The unit allocator: free units, space reservations (S4), and quarantine.
+//!
+//! A released unit is not reusable at once, because a running checkpoint may still write to it and reads may still be
+//! in flight. It stays in quarantine until both have finished.
+//!
+//! On a thin device (a file that takes its space from a file system) free units are preallocated, or *backed*, ahead of
+//! their use. So a full file system is detected before a write that needs the space is ordered, and the device then
+//! counts as full. Units in use at open may not be preallocated, because earlier builds did not do so. They are
+//! preallocated in the background, a few batches per second ([`OLD_BATCHES`]); a failure there also makes the device
+//! full.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::ids::{ChunkId, PgId};
+
+use super::{chunk_state::Freed, journal::record::UnitId};
+
+/// Units to keep preallocated beyond the reserved ones. Exceeds the number of chunks created during one preallocation:
+/// the owner takes 64 requests before it sees the completion.
+const PREALLOCATE_AHEAD: usize = 128;
+/// Preallocations per second for units that were in use at open: 1 GiB/s. Nearly all of those units are allocated
+/// already, so a call costs only an extent lookup.
+const OLD_BATCHES: u32 = 64;
+/// Maximum units per preallocation. A failed one is retried at half the size, to use a file system's last megabytes
+/// too.
+const BATCH: u32 = 16;
+
+/// The allocation state of a device's units.
+#[derive(Debug, Default)]
+pub(super) struct UnitAllocator {
+    total: u32,
+    /// Units that are kept from clients for rebuilds.
+    pub(super) spare: usize,
+    /// Free units that have space. Allocated from the end, where the low units are.
+    free: Vec<UnitId>,
+    /// Free units that are not preallocated yet, in the same order.
+    unbacked: Vec<UnitId>,
+    thin: bool,
+    /// Units that were allocated before being preallocated. They are preallocated first.
+    used_unbacked: BTreeSet<UnitId>,
+    /// Units that were in use at open and are not known to be preallocated.
+    old: BTreeSet<UnitId>,
+    /// Preallocations left for `old` in the current second.
+    old_batches: u32,
+    /// The preallocation in flight: first unit and count.
+    backing: Option<(UnitId, u32)>,
+    /// The units in `backing` are already in use.
+    in_use: bool,
+    /// The file system is full: preallocating a single unit failed, and none has succeeded since.
+    fs_full: bool,
+    /// Preallocation should be retried despite `refused`.
+    retry: bool,
+    /// Maximum units of the next preallocation.
+    batch: u32,
+    reserved: BTreeMap<PgId, BTreeSet<ChunkId>>,
+    reserved_count: usize,
+    /// Free units held for slot reservations of layers above 0 (see `packed`).
+    pub(super) for_slots: usize,
+    pub(super) quarantine: Vec<Quarantined>,
+    /// Number of whole units in `quarantine`. Cached because the data thread reads it in every loop iteration.
+    pub(super) quarantined: usize,
+    /// Units whose discard is running.
+    pub(super) discarding: usize,
+}
+
+/// A unit, or some of its slots, that was released and cannot be reused yet.
+#[derive(Clone, Debug)]
+pub(super) struct Quarantined {
+    pub(super) freed: Freed,
+    /// The checkpoint round that must complete before reuse.
+    pub(super) checkpoint: u64,
+}
+
+impl UnitAllocator {
+    /// Builds the allocator from the units in use. The error is a unit that is used twice or out of range.
+    pub(super) fn new(total: u32, thin: bool, used: impl Iterator<Item = UnitId>) -> Result<Self, UnitId> {
+        let mut taken = vec![false; total as usize];
+        for unit in used {
+            match taken.get_mut(unit.0 as usize) {
+                Some(slot @ false) => *slot = true,
+                Some(true) | None => return Err(unit),
+            }
+        }
+        let units: Vec<_> = (0..total).rev().filter(|unit| !taken[*unit as usize]).map(UnitId).collect();
+        let (free, unbacked) = if thin { (Vec::new(), units) } else { (units, Vec::new()) };
+        let old = (0..total).filter(|unit| thin && taken[*unit as usize]).map(UnitId).collect();
+        Ok(Self { total, free, unbacked, thin, old, batch: BATCH, ..Self::default() })
+    }
+
+    pub(super) const fn total(&self) -> u32 {
+        self.total
+    }
+
+    /// Returns the number of units that are neither used nor reserved, and not known to lack file system space.
+    pub(super) fn available(&self) -> usize {
+        let hoped = if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() };
+        (self.free.len() + hoped).saturating_sub(self.reserved_count + self.for_slots)
+    }
+
+    /// Whether clients have at most `1 / divisor` of all units left, not counting spare units.
+    pub(super) fn is_below(&self, divisor: usize) -> bool {
+        self.available() <= self.spare + self.total as usize / divisor
+    }
+
+    /// Returns the number of free units whose preallocation is in flight.
+    fn preallocating(&self) -> usize {
+        self.backing.filter(|_| !self.in_use).map_or(0, |(_, count)| count as usize)
+    }
+
+    /// Free units for which the file system has no space.
+    pub(super) fn unbackable(&self) -> usize {
+        if self.fs_full { self.unbacked.len() } else { 0 }
+    }
+
+    /// Quarantines released units and slots until round `checkpoint` has completed.
+    pub(super) fn quarantine(&mut self, freed: Vec<Freed>, checkpoint: u64) {
+        self.quarantined += freed.iter().filter(|freed| freed.slots.is_none()).count();
+        self.quarantine.extend(freed.into_iter().map(|freed| Quarantined { freed, checkpoint }));
+    }
+
+    pub(super) const fn reserved(&self) -> usize {
+        self.reserved_count
+    }
+
+    /// Reserves a unit for a chunk if more than `keep` are available. Idempotent per chunk.
+    pub(super) fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
+        if self.reserved.get(&pg).is_some_and(|chunks| chunks.contains(&chunk)) {
+            return true;
+        }
+        if self.available() <= keep {
+            return false;
+        }
+        self.reserved.entry(pg).or_default().insert(chunk);
+        self.reserved_count += 1;
+        true
+    }
+
+    pub(super) fn release_one(&mut self, pg: PgId, chunk: ChunkId) {
+        if let Some(chunks) = self.reserved.get_mut(&pg)
+            && chunks.remove(&chunk)
+        {
+            self.reserved_count -= 1;
+            if chunks.is_empty() {
+                self.reserved.remove(&pg);
+            }
+        }
+    }
+
+    pub(super) fn release(&mut self, pg: PgId) {
+        self.reserved_count -= self.reserved.remove(&pg).map_or(0, |chunks| chunks.len());
+    }
+
+    /// Allocates a unit for a chunk, consuming its reservation if it has one.
+    pub(super) fn allocate(&mut self, pg: PgId, chunk: ChunkId) -> Option<UnitId> {
+        if let Some(chunks) = self.reserved.get_mut(&pg)
+            && chunks.remove(&chunk)
+        {
+            self.reserved_count -= 1;
+            if chunks.is_empty() {
+                self.reserved.remove(&pg);
+            }
+        } else if self.available() == 0 {
+            return None;
+        }
+        self.free.pop().or_else(|| self.allocate_unbacked())
+    }
+
+    /// Allocates a unit that is not preallocated yet, when demand outruns preallocation. The next preallocation covers
+    /// it or finds the file system full.
+    fn allocate_unbacked(&mut self) -> Option<UnitId> {
+        let unit = match (self.unbacked.pop(), &mut self.backing) {
+            (Some(unit), _) => unit,
+            // Take a unit from the preallocation in flight, without waiting for the result.
+            (None, Some((first, count))) if !self.in_use && *count > 0 => {
+                *count -= 1;
+                UnitId(first.0 + *count)
+            }
+            (None, Some(_) | None) => return None,
+        };
+        self.used_unbacked.insert(unit);
+        Some(unit)
+    }
+
+    /// Allocates a unit so that a large write can bypass the journal. This is optional, so some units are left for new
+    /// chunks.
+    pub(super) fn allocate_optional(&mut self) -> Option<UnitId> {
+        let keep = (self.total as usize / 64).max(1);
+        if self.available() <= keep { None } else { self.free.pop() }
+    }
+
+    /// Frees a unit. `discarded` means that its space was returned to the file system.
+    pub(super) fn deallocate(&mut self, unit: UnitId, discarded: bool) {
+        let unbacked = self.used_unbacked.remove(&unit) | self.old.remove(&unit);
+        if (discarded || unbacked) && self.thin {
+            self.unbacked.push(unit);
+            self.retry = true;
+        } else {
+            self.free.push(unit);
+        }
+    }
+
+    /// Returns the first unit and the count of the next preallocation, or `None` if none is due.
+    pub(super) fn next_preallocation(&mut self) -> Option<(UnitId, u32)> {
+        let vain = self.fs_full && !self.retry;
+        if self.backing.is_some() || vain {
+            return None;
+        }
+        let first = self.used_unbacked.first().copied();
+        let short = self.free.len() < self.reserved_count + PREALLOCATE_AHEAD;
+        let ahead = if first.is_none() && short { self.unbacked.pop() } else { None };
+        let old =
+            if first.is_none() && ahead.is_none() && self.old_batches > 0 { self.old.first().copied() } else { None };
+        self.in_use = ahead.is_none();
+        self.old_batches -= u32::from(old.is_some());
+        let first = first.or(ahead).or(old)?;
+        self.retry = false;
+        let mut count = 1;
+        while count < self.batch {
+            let next = UnitId(first.0 + count);
+            let follows = match (ahead, old) {
+                (Some(_), _) => self.unbacked.pop_if(|unit| *unit == next).is_some(),
+                (None, Some(_)) => self.old.contains(&next),
+                (None, None) => self.used_unbacked.contains(&next),
+            };
+            if !follows {
+                break;
+            }
+            count += 1;
+        }
+        self.backing = Some((first, count));
+        self.backing
+    }
+
+    /// Records the result of the preallocation in flight. Returns `true` if the file system has just been found full.
+    pub(super) fn on_preallocated(&mut self, done: bool) -> bool {
+        let Some((first, count)) = self.backing.take() else { return false };
+        let units = (first.0..first.0 + count).rev().map(UnitId);
+        if done {
+            if self.in_use {
+                units.for_each(|unit| _ = self.used_unbacked.remove(&unit) | self.old.remove(&unit));
+            } else {
+                self.free.splice(0..0, units);
+            }
+            self.fs_full = false;
+            self.batch = (self.batch * 2).min(BATCH);
+            return false;
+        }
+        if !self.in_use {
+            self.unbacked.extend(units);
+        }
+        self.batch = (count / 2).max(1);
+        if count > 1 {
+            self.retry = true;
+            return false;
+        }
+        self.cancel_unbacked_reservations();
+        !std::mem::replace(&mut self.fs_full, true)
+    }
+
+    /// Cancels the reservations that exceed the preallocated units. A write that relied on one is refused, which costs
+    /// its PG this replica; writing without space would fail the whole device.
+    fn cancel_unbacked_reservations(&mut self) {
+        while self.reserved_count > self.free.len() {
+            let Some(mut group) = self.reserved.last_entry() else { return };
+            group.get_mut().pop_last();
+            self.reserved_count -= 1;
+            if group.get().is_empty() {
+                group.remove();
+            }
+        }
+    }
+
+    /// Called each second: allows a retry, as the file system may have gained space, and renews the budget for `old`.
+    pub(super) const fn allow_retry(&mut self) {
+        self.retry = true;
+        self.old_batches = OLD_BATCHES;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(index: u64) -> ChunkId {
+        ChunkId { index: pflex_proto::ids::ChunkIndex(index), ..ChunkId::default() }
+    }
+
+    /// Runs all due preallocations with file system space for `room` units. Returns whether it was newly found full.
+    fn preallocate(space: &mut UnitAllocator, mut room: u32) -> bool {
+        let mut news = false;
+        while let Some((_, count)) = space.next_preallocation() {
+            news |= space.on_preallocated(count <= room);
+            room -= if count <= room { count } else { 0 };
+        }
+        news
+    }
+
+    #[test]
+    fn units_are_preallocated_in_runs_lowest_first() {
+        let mut space = UnitAllocator::new(300, true, [UnitId(10)].into_iter()).unwrap();
+        assert_eq!(space.available(), 299);
+        assert_eq!(space.next_preallocation(), Some((UnitId(0), 10)), "up to the one in use");
+        assert_eq!(space.next_preallocation(), None, "one at a time");
+        assert!(!space.on_preallocated(true));
+        assert_eq!(space.next_preallocation(), Some((UnitId(11), BATCH)));
+        space.on_preallocated(true);
+        assert!(!preallocate(&mut space, 1000));
+        assert!((PREALLOCATE_AHEAD..PREALLOCATE_AHEAD + BATCH as usize).contains(&space.free.len()), "enough is ahead");
+        assert_eq!(space.allocate(PgId::default(), id(0)), Some(UnitId(0)));
+        assert_eq!(space.available(), 298);
+    }
+
+    #[test]
+    fn a_full_file_system_leaves_only_preallocated_units_until_a_discard_or_retry() {
+        let mut space = UnitAllocator::new(200, true, std::iter::empty()).unwrap();
+        assert!(preallocate(&mut space, 91), "news");
+        assert_eq!((space.available(), space.unbackable()), (91, 109), "the last ones one by one");
+        assert!(!space.reserve(PgId::default(), id(199), 91), "kept");
+        (0..91).for_each(|index| assert!(space.reserve(PgId::default(), id(index), 0)));
+        assert!(!space.reserve(PgId::default(), id(91), 0), "full");
+        (0..91).for_each(|index| {
+            assert!(space.allocate(PgId::default(), id(index)).is_some(), "what is reserved is there")
+        });
+        assert_eq!(space.allocate(PgId::default(), id(150)), None);
+        assert_eq!(space.next_preallocation(), None, "not asked in vain");
+        space.allow_retry();
+        assert_eq!((space.next_preallocation(), space.available()), (Some((UnitId(91), 1)), 0), "hope is no space");
+        assert!(!space.on_preallocated(false), "no news");
+        space.deallocate(UnitId(4), false);
+        assert_eq!(space.available(), 1, "this one never lost its space");
+        space.deallocate(UnitId(3), true);
+        assert_eq!(
+            (space.next_preallocation(), space.available()),
+            (Some((UnitId(3), 1)), 1),
+            "the file system got a unit back"
+        );
+        assert!(!space.on_preallocated(true));
+        assert_eq!((space.available(), space.unbackable()), (111, 0));
+    }
+
+    #[test]
+    fn units_used_before_preallocation_are_preallocated_first_and_detect_a_full_file_system() {
+        let mut space = UnitAllocator::new(300, true, std::iter::empty()).unwrap();
+        assert_eq!(space.next_preallocation(), Some((UnitId(0), BATCH)));
+        (0..100).for_each(|index| assert!(space.allocate(PgId::default(), id(index)).is_some()));
+        space.on_preallocated(true);
+        assert_eq!(space.next_preallocation(), Some((UnitId(16), BATCH)), "units 16 to 115 are in use");
+        assert_eq!(space.available(), 200);
+        space.on_preallocated(true);
+        space.deallocate(UnitId(40), false);
+        assert!(space.next_preallocation().is_some());
+        assert!(
+            preallocate(&mut space, 0) | space.on_preallocated(false) | preallocate(&mut space, 0),
+            "it is known before they are written"
+        );
+        assert_eq!(space.available(), 16, "those of the first allocation");
+        space.allow_retry();
+        preallocate(&mut space, 1000);
+        assert!(space.used_unbacked.is_empty() && space.unbackable() == 0);
+        assert_eq!(space.available(), 201);
+    }
+
+    #[test]
+    fn reservations_hold_while_the_last_units_are_being_preallocated() {
+        let mut space = UnitAllocator::new(10, true, std::iter::empty()).unwrap();
+        (0..10).for_each(|index| assert!(space.reserve(PgId::default(), id(index), 0)));
+        assert_eq!(space.next_preallocation(), Some((UnitId(0), 10)));
+        (0..10).for_each(|index| assert!(space.allocate(PgId::default(), id(index)).is_some(), "{index}"));
+        assert_eq!(space.allocate(PgId::default(), id(11)), None);
+        space.on_preallocated(true);
+        assert_eq!((space.available(), space.next_preallocation()), (0, Some((UnitId(0), 10))));
+        space.on_preallocated(true);
+        assert_eq!(space.next_preallocation(), None);
+    }
+
+    #[test]
+    fn units_in_use_at_open_are_preallocated_gradually_and_detect_a_full_file_system() {
+        let mut space = UnitAllocator::new(3000, true, (0..2000).map(UnitId)).unwrap();
+        assert!(!preallocate(&mut space, 5000));
+        assert_eq!(space.old.len(), 2000, "what is to come goes first, and the rest when the owner looks");
+        space.allow_retry();
+        assert!(!preallocate(&mut space, 5000));
+        assert_eq!(space.old.len(), 2000 - (OLD_BATCHES * BATCH) as usize);
+        assert_eq!(space.available(), 1000);
+        // A freed unit that was in use at open may not be preallocated.
+        space.deallocate(UnitId(1999), false);
+        assert!(space.unbacked.contains(&UnitId(1999)));
+        space.allow_retry();
+        assert!(preallocate(&mut space, 30), "news");
+        assert_eq!(
+            (space.old.len(), space.unbackable()),
+            (2000 - (OLD_BATCHES * BATCH) as usize - 31, space.unbacked.len())
+        );
+        assert_eq!(space.available(), space.free.len(), "only what is backed");
+        for _ in 0..3 {
+            space.allow_retry();
+            preallocate(&mut space, 5000);
+        }
+        assert_eq!((space.old.len(), space.unbackable(), space.available()), (0, 0, 1001));
+        assert!(UnitAllocator::new(3, false, [UnitId(1)].into_iter()).unwrap().old.is_empty());
+    }
+
+    #[test]
+    fn unbacked_reservations_are_cancelled_when_the_file_system_is_full() {
+        let mut space = UnitAllocator::new(100, true, std::iter::empty()).unwrap();
+        let group = |index| PgId { index: pflex_proto::ids::PgIndex(index), ..PgId::default() };
+        (0..20).for_each(|index| assert!(space.reserve(group(index % 3), id(index.into()), 0)));
+        assert!(preallocate(&mut space, 4), "news");
+        assert_eq!((space.reserved(), space.available()), (4, 0));
+        let taken = (0..20).filter(|index| space.allocate(group(index % 3), id(u64::from(*index))).is_some());
+        assert_eq!(taken.count(), 4, "what is left of it is there, and nothing is taken on trust");
+        assert!(space.used_unbacked.is_empty());
+        assert_eq!((space.reserved(), space.reserved.len()), (0, 0));
+    }
+
+    #[test]
+    fn a_thick_device_needs_no_preallocation() {
+        let mut space = UnitAllocator::new(3, false, std::iter::empty()).unwrap();
+        assert_eq!((space.available(), space.next_preallocation()), (3, None));
+        space.deallocate(UnitId(7), true);
+        assert_eq!(space.available(), 4);
+        assert_eq!(UnitAllocator::new(3, false, [UnitId(1), UnitId(1)].into_iter()).unwrap_err(), UnitId(1));
+    }
+}

@@ -1,0 +1,3 @@
+//! Test doubles for the store.
+
+pub(crate) mod memory_meta_store;

@@ -1,0 +1,598 @@
+//! The write pipeline that makes visible changes durable: lanes, direct writes of large data, and group commit.
+//!
+//! At most one journal write is in flight. Changes queued meanwhile go into the next one, so the write in flight is the
+//! batching window and no timer is needed. A write starts when the owner polls for durability, so it includes
+//! everything that the owner submitted before waiting. Ring space is reserved when a change leaves its lane. From then
+//! on the change needs nothing from changes that still wait, so checkpoints alone always drain a full ring (S24).
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, atomic::Ordering},
+    task::{Context, Poll},
+};
+
+use pflex_proto::{
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, PgId},
+};
+use tokio::sync::mpsc;
+
+use super::{
+    DirtyKey, Stats, Store,
+    block_bitmap::BlockSet,
+    chunk_state::Freed,
+    error::{MetaError, Poison},
+    journal::{
+        record::{Kind, Record, UnitId},
+        ring_buffer::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
+    },
+    layers::compaction::Relocation,
+    types::{Durable, Lane, Run, Ticket},
+};
+use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
+
+/// Limit on direct writes in flight. Bounds memory and reserved ring space (up to 1 MiB each until synced).
+const MAX_DIRECT_WRITES: usize = 16;
+
+/// The completion of an asynchronous operation. Callbacks only report; the owner's thread makes all decisions.
+#[derive(Debug)]
+pub(super) enum Event {
+    GroupWritten(Result<(), DeviceError>),
+    Placed(Ticket, Result<(), DeviceError>),
+    DataSynced(Result<(), DeviceError>),
+    CheckpointWritten(Result<(), DeviceError>),
+    MetaCommitted(Result<(), MetaError>),
+    MarksCommitted(Result<(), MetaError>),
+    Noted(Result<(), MetaError>),
+    Discarded(UnitId),
+    Preallocated(Result<(), DeviceError>),
+    Moving(Box<Relocation>),
+    ReaderGone,
+}
+
+/// A change that is passing through the pipeline.
+#[derive(Clone, Debug)]
+pub(super) struct Work {
+    pub(super) ticket: Ticket,
+    pub(super) record: Arc<Record>,
+    /// Ring bytes that the change needs; reserved when it leaves its lane.
+    pub(super) ring_bytes: u64,
+    pub(super) lane: Lane,
+}
+
+struct InFlight {
+    at: Position,
+    first_record: u64,
+    works: Vec<(Work, Option<UnitId>)>,
+}
+
+/// A large write that goes directly to the data area and is not synced yet.
+struct DirectWrite {
+    work: Work,
+    unit: UnitId,
+    /// Device offset and length to evict from the page cache after the sync, if any.
+    to_evict: Option<(u64, u64)>,
+}
+
+/// A data sync in flight, and the writes that it makes durable.
+struct DataSync {
+    placed: Vec<Ticket>,
+    checkpoint: bool,
+}
+
+/// The queues and in-flight IO of changes that are not durable yet.
+pub(super) struct Pipeline {
+    last_ticket: Ticket,
+    next_record: u64,
+    /// Changes that wait for ring space: the client lane, then the replication lane.
+    lanes: [VecDeque<Work>; 2],
+    journal: VecDeque<(Work, Option<UnitId>)>,
+    in_flight: Option<InFlight>,
+    placing: BTreeMap<Ticket, DirectWrite>,
+    /// Written to the data area, waiting for the next sync.
+    placed: Vec<Ticket>,
+    sync: Option<DataSync>,
+    /// The position after the last durable journal group. Only dirty rows need the journal before it.
+    pub(super) folded: Position,
+    completed: BTreeMap<PgId, Ticket>,
+    pending: u64,
+    groups: u64,
+    grouped: u64,
+    /// Number of changes in the last journal group.
+    last_group: usize,
+}
+
+impl Pipeline {
+    pub(super) fn new(next_record: u64, head: Position) -> Self {
+        Self {
+            last_ticket: Ticket(0),
+            next_record,
+            lanes: Default::default(),
+            journal: VecDeque::new(),
+            in_flight: None,
+            placing: BTreeMap::new(),
+            placed: Vec::new(),
+            sync: None,
+            folded: head,
+            completed: BTreeMap::new(),
+            pending: 0,
+            groups: 0,
+            grouped: 0,
+            last_group: 0,
+        }
+    }
+
+    pub(super) const fn next_ticket(&mut self) -> Ticket {
+        self.last_ticket.0 += 1;
+        self.last_ticket
+    }
+
+    pub(super) fn queue(&mut self, work: Work) {
+        self.pending += 1;
+        self.lanes[work.lane as usize].push_back(work);
+    }
+
+    pub(super) fn stats(&self) -> Stats {
+        let waiting = self.lanes.iter().map(VecDeque::len).sum::<usize>() as u64;
+        Stats {
+            waiting_changes: waiting,
+            pending_changes: self.pending,
+            journal_groups: self.groups,
+            grouped_changes: self.grouped,
+            ..Stats::default()
+        }
+    }
+
+    /// Returns the next record number, which counts journal records across incarnations.
+    pub(super) const fn records(&self) -> u64 {
+        self.next_record
+    }
+
+    pub(super) const fn is_idle(&self) -> bool {
+        self.pending == 0
+    }
+
+    /// Whether any change is still waiting in a lane.
+    pub(super) fn has_waiting(&self) -> bool {
+        self.lanes.iter().any(|lane| !lane.is_empty())
+    }
+}
+
+impl Store {
+    /// Drives background work and returns what became durable since the last call. Returns an error once when the
+    /// device goes out of service, and stays pending afterwards so that the owner's loop does not spin.
+    pub fn poll_durable(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
+        self.poll_progress(context, false)
+    }
+
+    /// Like [`Self::poll_durable`], for an owner that may have more changes to submit. While [`Self::may_batch`] is
+    /// true, the journal write is deferred until [`Self::end_batching`]. Returns ready, possibly with an empty list,
+    /// when a deferral begins, so that the owner never sleeps on a deferred write.
+    pub fn poll_batching(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
+        self.poll_progress(context, true)
+    }
+
+    /// Starts the deferred journal write, if there is one.
+    pub fn end_batching(&mut self) {
+        if self.may_batch() {
+            self.write_group();
+        }
+    }
+
+    fn poll_progress(&mut self, context: &mut Context<'_>, gathers: bool) -> Poll<Result<Vec<Durable>, Poison>> {
+        let was_gathering = self.may_batch();
+        loop {
+            while let Ok(event) = self.events.try_recv() {
+                self.on_event(event);
+            }
+            if self.poison.is_none() && !(gathers && self.may_batch()) {
+                self.write_group();
+            }
+            if !self.pipeline.completed.is_empty() || (self.may_batch() && !was_gathering) {
+                let completed = std::mem::take(&mut self.pipeline.completed);
+                return Poll::Ready(Ok(completed.into_iter().map(|(pg, through)| Durable { pg, through }).collect()));
+            }
+            if let Some(poison) = &self.poison
+                && !self.poison_reported
+            {
+                self.poison_reported = true;
+                return Poll::Ready(Err(poison.clone()));
+            }
+            match self.events.poll_recv(context) {
+                Poll::Ready(Some(event)) => self.on_event(event),
+                // The store holds a sender itself, so the channel never ends.
+                Poll::Ready(None) | Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+
+    /// Whether a journal write could start but is worth deferring: the last group had several changes, so more are
+    /// likely to arrive.
+    pub fn may_batch(&self) -> bool {
+        let Pipeline { in_flight, journal, last_group, .. } = &self.pipeline;
+        self.poison.is_none() && in_flight.is_none() && !journal.is_empty() && *last_group > 1
+    }
+
+    /// [`Self::poll_durable`] as a future. Cancel-safe: what became durable is kept until it is returned.
+    ///
+    /// # Errors
+    /// When the device went out of service; once.
+    pub async fn durable(&mut self) -> Result<Vec<Durable>, Poison> {
+        std::future::poll_fn(|context| self.poll_durable(context)).await
+    }
+
+    /// Waits until all changes are durable and checkpointed, so that the next open has nothing to replay. Changes that
+    /// become durable meanwhile are not reported.
+    ///
+    /// # Errors
+    /// When the device went out of service.
+    pub async fn close(mut self) -> Result<(), Poison> {
+        self.checkpoint.set_forced();
+        self.advance();
+        std::future::poll_fn(|context| {
+            loop {
+                if let Some(poison) = &self.poison {
+                    return Poll::Ready(Err(poison.clone()));
+                }
+                if self.pipeline.is_idle() && self.dirty.is_empty() && !self.checkpoint.is_active() {
+                    return Poll::Ready(Ok(()));
+                }
+                match self.poll_durable(context) {
+                    Poll::Ready(Ok(_)) => {}
+                    Poll::Ready(Err(poison)) => return Poll::Ready(Err(poison)),
+                    Poll::Pending if self.is_clean() => {}
+                    Poll::Pending => return Poll::Pending,
+                }
+            }
+        })
+        .await
+    }
+
+    fn is_clean(&self) -> bool {
+        self.poison.is_none() && self.pipeline.is_idle() && self.dirty.is_empty() && !self.checkpoint.is_active()
+    }
+
+    fn on_event(&mut self, event: Event) {
+        if self.poison.is_some() {
+            return;
+        }
+        match event {
+            Event::GroupWritten(Ok(())) => self.group_written(),
+            Event::Placed(ticket, Ok(())) => self.pipeline.placed.push(ticket),
+            Event::DataSynced(Ok(())) => self.data_synced(),
+            Event::CheckpointWritten(Ok(())) => self.checkpoint.written(),
+            Event::MetaCommitted(Ok(())) => self.checkpoint_committed(),
+            Event::Discarded(unit) => {
+                self.space.discarding -= 1;
+                self.space.deallocate(unit, true);
+            }
+            Event::Preallocated(outcome) => {
+                if self.space.on_preallocated(outcome.is_ok())
+                    && let Err(error) = outcome
+                {
+                    tracing::warn!(device = %self.superblock.uuid, %error, "the device's file system is full");
+                }
+            }
+            Event::Moving(moving) => self.move_block(*moving),
+            Event::ReaderGone | Event::MarksCommitted(Ok(())) | Event::Noted(Ok(())) => {}
+            Event::GroupWritten(Err(error)) => self.fail("a journal write", error),
+            Event::Placed(_, Err(error)) => self.fail("a data write", error),
+            Event::DataSynced(Err(error)) => self.fail("a data flush", error),
+            Event::CheckpointWritten(Err(error)) => self.fail("a checkpoint write", error),
+            Event::MetaCommitted(Err(error)) | Event::MarksCommitted(Err(error)) | Event::Noted(Err(error)) => {
+                self.fail("a metadata commit", error)
+            }
+        }
+        self.advance();
+    }
+
+    /// Poisons the store. IO in flight is abandoned; only the next open can tell whether it became durable.
+    pub(super) fn fail(&mut self, during: &'static str, cause: impl std::error::Error + Send + Sync + 'static) {
+        self.poison.get_or_insert(Poison { during, cause: Arc::new(cause) });
+    }
+
+    /// Starts all background work that can proceed. Idempotent and cheap; runs after each change and each event.
+    pub(super) fn advance(&mut self) {
+        if self.poison.is_some() {
+            return;
+        }
+        self.awaits_readers.store(false, Ordering::SeqCst);
+        self.release_quarantine();
+        self.preallocate();
+        self.admit(Lane::Replication);
+        self.admit(Lane::Client);
+        self.advance_checkpoint();
+        self.sync_data();
+    }
+
+    /// Returns the ring bytes that a change must leave free for changes of higher priority (S24).
+    fn keep_bytes(&self, work: &Work) -> u64 {
+        let share = self.ring.bytes() / 16;
+        match work.lane {
+            // Changes without data (marks, removals, TRIM, table replacements) may use the last share: they free space.
+            _ if work.record.data().next().is_none() => 0,
+            Lane::Replication => share,
+            Lane::Client => 3 * share,
+        }
+    }
+
+    fn admit(&mut self, lane: Lane) {
+        while let Some(work) = self.pipeline.lanes[lane as usize].front() {
+            // A PG-wide change waits until the PG's earlier changes are durable, to keep its order in the journal.
+            let must_be_alone = !work.record.kind.is_chunk_change();
+            let is_next = || self.pgs.get(&work.record.pg).and_then(|pg| pg.oldest()) == Some(work.ticket);
+            if (must_be_alone && !is_next())
+                || (work.record.large_run().is_some() && self.pipeline.placing.len() >= MAX_DIRECT_WRITES)
+            {
+                return;
+            }
+            let (bytes, keep) = (work.ring_bytes, self.keep_bytes(work));
+            if !self.ring.reserve(bytes, keep) {
+                return self.checkpoint.request();
+            }
+            let Some(work) = self.pipeline.lanes[lane as usize].pop_front() else { return };
+            if let Some(pg) = self.pgs.get_mut(&work.record.pg) {
+                pg.queued -= 1;
+            }
+            self.dispatch_in_order(work);
+        }
+    }
+
+    fn dispatch_in_order(&mut self, work: Work) {
+        if work.record.kind.is_chunk_change()
+            && let Some(chunk) = self.chunks.get_mut(&work.record.chunk)
+            && (chunk.placing || !chunk.blocked.is_empty())
+        {
+            return chunk.blocked.push_back(work);
+        }
+        self.dispatch(work);
+    }
+
+    fn dispatch(&mut self, work: Work) {
+        let Some(((unit, at), run)) = self.placement(&work).zip(work.record.large_run()) else {
+            return self.pipeline.journal.push_back((work, None));
+        };
+        let offset = self.superblock.geometry.unit_offset(unit.0) + u64::from(at) * u64::from(BLOCK_SIZE);
+        let (sender, ticket) = (self.sender.clone(), work.ticket);
+        let data = run.data.iter().cloned().collect();
+        if let Some(chunk) = self.chunks.get_mut(&work.record.chunk) {
+            chunk.placing = true;
+        }
+        // Only primaries serve reads, so a secondary's data would just push useful pages out of the cache.
+        let to_evict = (work.lane == Lane::Replication).then(|| (offset, run.blocks.bytes() as u64));
+        self.pipeline.placing.insert(ticket, DirectWrite { work, unit, to_evict });
+        let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));
+        self.device.submit(Op::Write { offset, data }, Box::new(done));
+    }
+
+    /// Returns the unit and position to which a large run can be written directly, because no durable metadata
+    /// references them (S13). `None` means that the data goes through the journal.
+    fn placement(&mut self, work: &Work) -> Option<(UnitId, u16)> {
+        let record = &work.record;
+        let run = record.large_run()?;
+        if let Some(above) = &record.upper {
+            // These slots were free until this change, so no read or checkpoint uses them either.
+            return above.slots.first().map(|slot| (slot.unit, slot.at.into()));
+        }
+        self.direct_unit(work, run).map(|unit| (unit, run.blocks.first()))
+    }
+
+    /// Returns the unit for a direct write to layer 0, if there is a safe one.
+    fn direct_unit(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
+        let record = &work.record;
+        let chunk = self.chunks.get(&record.chunk)?;
+        let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket);
+        if run.blocks.is_whole() {
+            // A unit allocated for this change is unreferenced, whatever earlier pending changes do.
+            return record.unit.or_else(|| self.space.allocate_optional());
+        }
+        let blocks = BlockSet::from_range(run.blocks);
+        #[cfg(test)]
+        if super::tests::is_planted(super::tests::Bug::OverwriteReferenced) {
+            return chunk.stable.unit;
+        }
+        if earlier().next().is_some() || chunk.stable.written.intersects(&blocks) {
+            return None;
+        }
+        let unit = chunk.stable.unit.or(record.unit)?;
+        // Zeroed blocks are unreferenced, but an earlier read or the current checkpoint may still access them.
+        let busy = self.checkpoint.is_writing(unit, &blocks)
+            || self.readers.is_pinned(unit, Some(&blocks), &self.awaits_readers);
+        (!busy).then_some(unit)
+    }
+
+    /// Starts a data sync if one is needed and none is in flight. It covers all writes completed before it starts.
+    fn sync_data(&mut self) {
+        let checkpoint = self.checkpoint.wants_sync();
+        if self.pipeline.sync.is_some() || (self.pipeline.placed.is_empty() && !checkpoint) {
+            return;
+        }
+        if checkpoint {
+            self.checkpoint.sync_started();
+        }
+        let Pipeline { placed, placing, .. } = &self.pipeline;
+        for (offset, length) in placed.iter().filter_map(|ticket| placing.get(ticket)?.to_evict) {
+            self.device.evict_after_sync(offset, length);
+        }
+        self.pipeline.sync = Some(DataSync { placed: std::mem::take(&mut self.pipeline.placed), checkpoint });
+        let sender = self.sender.clone();
+        let done = move |outcome: Outcome| drop(sender.send(Event::DataSynced(outcome.map(drop))));
+        self.device.submit(Op::Sync, Box::new(done));
+    }
+
+    fn data_synced(&mut self) {
+        let Some(sync) = self.pipeline.sync.take() else { return };
+        for ticket in sync.placed {
+            let Some(DirectWrite { mut work, unit, .. }) = self.pipeline.placing.remove(&ticket) else { continue };
+            let cost = Ring::cost(work.record.encoded_bytes(true));
+            self.ring.unreserve(work.ring_bytes - cost);
+            work.ring_bytes = cost;
+            let id = work.record.chunk;
+            self.pipeline.journal.push_back((work, Some(unit)));
+            self.unblock(id);
+        }
+        if sync.checkpoint {
+            self.commit_checkpoint();
+        }
+    }
+
+    /// Dispatches the chunk's changes that waited behind a direct write, up to and including the next direct write.
+    fn unblock(&mut self, id: ChunkId) {
+        let Some(chunk) = self.chunks.get_mut(&id) else { return };
+        chunk.placing = false;
+        while let Some(chunk) = self.chunks.get_mut(&id)
+            && !chunk.placing
+            && let Some(work) = chunk.blocked.pop_front()
+        {
+            self.dispatch(work);
+        }
+    }
+
+    /// Group commit: writes all queued records, up to `MAX_GROUP_BYTES`, in one durable write.
+    fn write_group(&mut self) {
+        if self.pipeline.in_flight.is_some() || self.pipeline.journal.is_empty() {
+            return;
+        }
+        let (mut works, mut bytes, mut promised) = (Vec::new(), HEADER_BYTES, 0);
+        while let Some((work, placed)) = self.pipeline.journal.front() {
+            let size = work.record.encoded_bytes(placed.is_some());
+            if bytes + size > MAX_GROUP_BYTES {
+                break;
+            }
+            (bytes, promised) = (bytes + size, promised + work.ring_bytes);
+            works.extend(self.pipeline.journal.pop_front());
+        }
+        let mut buffer = AlignedBuffer::with_capacity(bytes);
+        buffer.extend(&[0; HEADER_BYTES]);
+        let mut head = Vec::with_capacity(256);
+        for (work, placed) in &works {
+            head.clear();
+            work.record.encode_head(*placed, &mut head);
+            buffer.extend(&head);
+            if placed.is_none() {
+                work.record.data().for_each(|data| buffer.extend(data));
+            }
+        }
+        debug_assert_eq!(buffer.len(), bytes, "encoded_bytes agrees with the encoding");
+        let group_bytes = bytes.next_multiple_of(crate::device::ALIGNMENT) as u64;
+        let (at, offset) = self.ring.allocate(group_bytes, promised);
+        let first_record = self.pipeline.next_record;
+        self.pipeline.next_record += works.len() as u64;
+        let identity = Identity {
+            uuid: self.superblock.uuid,
+            generation: self.superblock.generation,
+            incarnation: self.superblock.incarnation,
+        };
+        let records = (works.len() as u32, first_record);
+        ring_buffer::seal(&mut buffer, &identity, at, records, self.progress.committed());
+        self.pipeline.groups += 1;
+        self.pipeline.last_group = works.len();
+        self.pipeline.grouped += works.len() as u64;
+        self.pipeline.in_flight = Some(InFlight { at, first_record, works });
+        let sender = self.sender.clone();
+        let done = move |outcome: Outcome| drop(sender.send(Event::GroupWritten(outcome.map(drop))));
+        self.device.submit(Op::WriteDurable { offset, data: buffer }, Box::new(done));
+    }
+
+    fn group_written(&mut self) {
+        let Some(InFlight { at, first_record, works }) = self.pipeline.in_flight.take() else { return };
+        for (number, (work, placed)) in (first_record..).zip(works) {
+            self.make_stable(&work, placed, number, at);
+        }
+        self.pipeline.folded = self.ring.head;
+    }
+
+    /// Moves a change that has become durable from the pending to the stable state.
+    fn make_stable(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
+        let record = &work.record;
+        self.pipeline.pending -= 1;
+        if record.kind.is_chunk_change() {
+            self.stabilize_chunk(work, placed, number, at);
+        }
+        let key = DirtyKey::Pg(record.pg);
+        self.dirty.mark(key, at);
+        let Some(pg) = self.pgs.get_mut(&record.pg) else { return };
+        pg.durable.apply(record);
+        pg.record = number;
+        if let Some(through) = pg.finish(work.ticket) {
+            self.pipeline.completed.insert(record.pg, through);
+        }
+        if record.kind == Kind::DropPg {
+            self.pgs.remove(&record.pg);
+        }
+    }
+
+    fn stabilize_chunk(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
+        let id = work.record.chunk;
+        let Some(chunk) = self.chunks.get_mut(&id) else { return };
+        let mut freed = Vec::new();
+        let layers = chunk.stable.layers();
+        let first = chunk.apply_oldest(placed, number, &mut freed);
+        debug_assert_eq!(first, Some(work.ticket), "in the order of the calls");
+        self.layers = self.layers + chunk.stable.layers() - layers;
+        if chunk.is_removed() {
+            self.chunks.remove(&id);
+        }
+        self.dirty.mark(DirtyKey::Chunk(id), at);
+        let checkpoint = self.checkpoint.current_round();
+        self.space.quarantine(freed, checkpoint);
+    }
+
+    /// Frees quarantined units and slots once no checkpoint or read accesses them.
+    fn release_quarantine(&mut self) {
+        let completed = self.checkpoint.completed();
+        let (mut waiting, mut units) = (Vec::new(), 0);
+        for quarantined in std::mem::take(&mut self.space.quarantine) {
+            let Freed { unit, discard, ref slots } = quarantined.freed;
+            #[cfg(test)]
+            if super::tests::is_planted(super::tests::Bug::SkipQuarantine) {
+                if slots.as_ref().is_none_or(|slots| self.packed.deallocate(unit, slots)) {
+                    self.space.deallocate(unit, false);
+                }
+                continue;
+            }
+            if quarantined.checkpoint > completed
+                || self.readers.is_pinned(unit, slots.as_deref(), &self.awaits_readers)
+            {
+                units += usize::from(slots.is_none());
+                waiting.push(quarantined);
+            } else if slots.as_ref().is_some_and(|slots| !self.packed.deallocate(unit, slots)) {
+                // The rest of the unit is in use.
+            } else if discard {
+                self.space.discarding += 1;
+                let offset = self.superblock.geometry.unit_offset(unit.0);
+                let sender = self.sender.clone();
+                // A discard that fails costs nothing but space on a sparse file.
+                let done = move |_: Outcome| drop(sender.send(Event::Discarded(unit)));
+                let length = u64::from(pflex_proto::geometry::CHUNK_SIZE);
+                self.device.submit(Op::Discard { offset, length }, Box::new(done));
+            } else {
+                self.space.deallocate(unit, false);
+            }
+        }
+        (self.space.quarantine, self.space.quarantined) = (waiting, units);
+        self.update_reserved_units();
+    }
+
+    /// Asks the file system to preallocate the next batch of units, if one is due.
+    fn preallocate(&mut self) {
+        let Some((first, count)) = self.space.next_preallocation() else { return };
+        let geometry = &self.superblock.geometry;
+        let offset = geometry.unit_offset(first.0);
+        let length = u64::from(count) * u64::from(pflex_proto::geometry::CHUNK_SIZE);
+        let sender = self.sender.clone();
+        let done = move |outcome: Outcome| drop(sender.send(Event::Preallocated(outcome.map(drop))));
+        self.device.submit(Op::Allocate { offset, length }, Box::new(done));
+    }
+
+    /// Retries preallocation, because the file system may have gained free space. Call about once a second.
+    pub fn retry_preallocation(&mut self) {
+        self.space.allow_retry();
+        self.advance();
+    }
+
+    /// Creates the channel for completion events.
+    pub(super) fn events() -> (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>) {
+        mpsc::unbounded_channel()
+    }
+}

@@ -1,0 +1,74 @@
+//! Messages between a data thread and the rest of the process.
+
+use std::{collections::HashMap, sync::Arc};
+
+use bytes::BytesMut;
+use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data_connection::DetachedStream};
+use pflex_proto::{
+    auth::io_token::Secret,
+    data::Hello,
+    ids::{DeviceId, Epoch, LogTime, Member, PgId},
+    pb::{BadTokens, CutOrder, DataQuery, LayersReport, TokenUse},
+    pg::PgConfig,
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::scrub_scheduler::ScrubOrder;
+use crate::replication::Proposal;
+
+/// A connection whose `Hello` named this device and has not been answered yet.
+#[derive(Debug)]
+pub(crate) struct Accepted {
+    pub(crate) stream: DetachedStream,
+    pub(crate) hello: Hello,
+    pub(crate) request_id: u64,
+    /// Bytes that were read past the `Hello` frame.
+    pub(crate) leftover: BytesMut,
+}
+
+/// A message to a data thread.
+#[derive(Debug)]
+pub(crate) enum Command {
+    /// A client or peer connected.
+    Accepted(Accepted),
+    /// The cluster map changed.
+    Map(Arc<ClusterMap>),
+    /// The log time as reported by an MDM leader (S20).
+    LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
+    /// The secrets to verify tokens with.
+    Secrets(Vec<Secret>),
+    /// The scrub pass that this device should run; `None` if no pass is running.
+    Scrub(Option<ScrubOrder>),
+    /// The MDM leader's order to close or open the gate of a snapshot barrier, and the channel for the answers.
+    Barrier(CutOrder, mpsc::Sender<LayersReport>),
+    /// The MDM leader's query for where a volume has data, and the channel for the answer.
+    FindData(DataQuery, mpsc::Sender<LayersReport>),
+    /// The tree revision that each device has in force, by device id (L11).
+    TreesInForce(Arc<HashMap<u32, u64>>),
+    /// The MDM rejected a proposal permanently.
+    ProposalRejected { pg: PgId, expected_epoch: Epoch },
+    /// The MDM accepted this primary's proposal from epoch `proposed_in`; `config` is the result.
+    Reconfigured { proposed_in: Epoch, config: PgConfig },
+    /// The MDM committed the activation of this epoch, so the primary may serve IO in it (S11).
+    Activated { pg: PgId, epoch: Epoch },
+    /// Blocks the thread until the sender of `until` sends or is dropped, to test hang detection.
+    #[cfg(test)]
+    Hang { begun: oneshot::Sender<()>, until: std::sync::mpsc::Receiver<()> },
+    /// Persists everything and ends the thread.
+    Stop(oneshot::Sender<()>),
+}
+
+/// A message from a data thread.
+#[derive(Debug)]
+pub(crate) enum Report {
+    /// A configuration change for the MDM to decide.
+    Propose { device: DeviceId, proposal: Proposal },
+    /// A replica that this device resyncs, or has resynced, disconnected: drop the join proposals still queued for it.
+    JoinerDisconnected { device: DeviceId, joiner: Member },
+    /// A token named a key that this process does not have (S21).
+    UnknownKey,
+    /// Uses of tokens since the last report.
+    TokenUses(Vec<TokenUse>),
+    /// Tokens refused since the last report, by source; at most one for each.
+    BadTokens(Vec<BadTokens>),
+}

@@ -1,0 +1,440 @@
+//! The event loop: take an event, update the state, run the replication cores, execute their effects, flush the
+//! sockets.
+
+pub(super) mod busy_poll;
+pub(super) mod dispatch_effects;
+pub(super) mod group_commit;
+pub(super) mod multi_step_operations;
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
+    frame_io::Frame,
+};
+use pflex_proto::ids::Member;
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::MissedTickBehavior,
+};
+
+use super::{
+    commands_and_reports::Command,
+    device_handle::DeviceCounters,
+    gc::{
+        deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
+        stale_replicas::{self, RowDeleted, StaleReplicaGc},
+    },
+    io::{
+        client_sessions::ClientIo,
+        store_reads::{ReadCompletion, ReadCompletions},
+        submit_and_reply::{RequestContext, Requests},
+    },
+    network::{
+        connection_table::{Connections, Inboxes, RemoteEnd},
+        connection_tasks::Incoming,
+        handshake::accept,
+    },
+    peers::{
+        dead_peer_detection::{self, DeadPeerDetector},
+        lease_renewal::LeaseRenewal,
+        links::{LinkContext, LinkUp, Links},
+    },
+    pg::table::PgTable,
+    pg_split::PgSplit,
+    recovery::{persisted_configs::PersistedConfigs, persisted_trees::PersistedTrees},
+    resync_throttle::ResyncThrottle,
+    scrub_scheduler::ScrubScheduler,
+    shared_env::Env,
+    snapshot::{
+        barrier::{Barriers, answer_data_query},
+        head_layers::HeadLayers,
+        merge_layers::LayerMerger,
+    },
+    spawn_thread::WorkerConfig,
+    stats::space_usage::UsageAccounting,
+    volume_move::{VolumeMoves, target::on_source_frame},
+};
+use crate::{
+    admission::ConnectionId,
+    payload::Payload,
+    replication::{Effect, Event, Time, limits},
+    store::{self, MetaError, Store},
+};
+use busy_poll::BusyPoll;
+use group_commit::GroupCommit;
+
+/// Maximum number of frames processed before the loop checks its other sources.
+const MAX_BATCH: usize = 64;
+/// Interval between scans for stale replicas, and other housekeeping.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+/// How often token uses go to the MDM.
+const TOKEN_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The event loop of one device's data thread. It owns the components and lends each what it needs. The fields are
+/// visible for the other two files of dispatch and for tests; no component refers to this type.
+pub(super) struct Worker {
+    pub(super) env: Env,
+    pub(super) store: Store,
+    pub(super) pgs: PgTable,
+    pub(super) read_completions: ReadCompletions,
+    pub(super) connections: Connections,
+    pub(super) clients: ClientIo,
+    pub(super) requests: Requests,
+    pub(super) links: Links,
+    pub(super) renewal: LeaseRenewal,
+    pub(super) dead_peers: DeadPeerDetector,
+    pub(super) configs: PersistedConfigs,
+    pub(super) heads: HeadLayers,
+    pub(super) barriers: Barriers,
+    pub(super) merger: LayerMerger,
+    pub(super) usage: UsageAccounting,
+    pub(super) moves: VolumeMoves,
+    pub(super) resync: ResyncThrottle,
+    pub(super) scrub: ScrubScheduler,
+    pub(super) split: PgSplit,
+    pub(super) deleted_volumes: DeletedVolumeGc,
+    pub(super) stale_replicas: StaleReplicaGc,
+    receivers: Receivers,
+    busy_poll: BusyPoll,
+    last_token_report: MonotonicTime,
+    last_gc_scan: MonotonicTime,
+    last_housekeeping: MonotonicTime,
+}
+
+/// The receiving ends of the event loop's channels.
+struct Receivers {
+    commands: mpsc::Receiver<Command>,
+    incoming: Inboxes,
+    read_completions: mpsc::UnboundedReceiver<ReadCompletion>,
+    links: mpsc::Receiver<LinkUp>,
+    refused: mpsc::Receiver<Member>,
+    /// Unbounded, but has one message per map with changes, and maps arrive one at a time.
+    configs_persisted: mpsc::UnboundedReceiver<Result<(), MetaError>>,
+    rows_deleted: mpsc::UnboundedReceiver<RowDeleted>,
+}
+
+impl Worker {
+    pub(super) fn new(config: WorkerConfig, counters: Arc<DeviceCounters>, commands: mpsc::Receiver<Command>) -> Self {
+        let (connections, incoming) = Connections::new();
+        let (fetched, fetched_receiver) = mpsc::unbounded_channel();
+        let (links, link_receiver) = Links::new(config.cluster, config.own, config.tls);
+        let (dead_peers, refused) = DeadPeerDetector::new();
+        let (configs, configs_persisted) =
+            PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees));
+        let data = config.opened.pgs.iter().map(|report| report.pg);
+        let partially_deleted =
+            stale_replicas::partially_deleted_pgs(data, config.opened.configs.iter().map(|(pg, _)| *pg));
+        let (stale_replicas, rows_deleted) =
+            StaleReplicaGc::new(config.own.device, config.registered, config.stale_replica_grace, partially_deleted);
+        let opened_at = Time(u64::try_from(config.opened_at.since_boot().as_nanos()).unwrap_or(u64::MAX));
+        Self {
+            env: Env {
+                cluster: config.cluster,
+                own: config.own,
+                map: Arc::default(),
+                log_time: LogTimeFollower::default(),
+                counters,
+                reports: config.reports,
+                #[cfg(test)]
+                simulated_time: None,
+            },
+            store: config.store,
+            pgs: PgTable::new(config.own, opened_at, config.opened.pgs),
+            read_completions: fetched,
+            connections,
+            clients: ClientIo::new(config.cluster, config.own),
+            requests: Requests::default(),
+            links,
+            renewal: LeaseRenewal::default(),
+            dead_peers,
+            configs,
+            heads: HeadLayers::default(),
+            barriers: Barriers::default(),
+            merger: LayerMerger::default(),
+            usage: UsageAccounting::default(),
+            moves: VolumeMoves::default(),
+            resync: ResyncThrottle::default(),
+            scrub: ScrubScheduler::default(),
+            split: PgSplit::default(),
+            deleted_volumes: DeletedVolumeGc::default(),
+            stale_replicas,
+            receivers: Receivers {
+                commands,
+                incoming,
+                read_completions: fetched_receiver,
+                links: link_receiver,
+                refused,
+                configs_persisted,
+                rows_deleted,
+            },
+            busy_poll: BusyPoll::new(config.busy_poll),
+            last_token_report: MonotonicTime::now(),
+            last_gc_scan: MonotonicTime::now(),
+            last_housekeeping: MonotonicTime::now(),
+        }
+    }
+
+    /// Runs the event loop until told to stop.
+    pub(super) async fn run(mut self) {
+        let mut tick = tokio::time::interval(limits::TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut peer_frames, mut client_frames) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
+        let mut fetched = Vec::with_capacity(MAX_BATCH);
+        let mut gathering = GroupCommit::default();
+        let stopped = loop {
+            if gathering.is_overdue(self.store.may_batch()) {
+                self.store.end_batching();
+            }
+            let may_gather = self.store.may_batch();
+            // A full journal stops new client requests at their sockets, nothing else (S24).
+            let takes_clients = self.store.stats().waiting_changes == 0;
+            let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
+            let pause = self.renewal.time_until_round().into_iter().chain(gate).min();
+            tokio::select! {
+                biased;
+                command = self.receivers.commands.recv() => match command {
+                    Some(Command::Stop(done)) => break Some(done),
+                    None => break None,
+                    Some(command) => self.on_command(command),
+                },
+                durable = poll_fn(|context| self.store.poll_batching(context)) => self.on_durable(durable),
+                _ = self.receivers.incoming.peers.recv_many(&mut peer_frames, MAX_BATCH) => self.on_incoming(&mut peer_frames),
+                _ = self.receivers.read_completions.recv_many(&mut fetched, MAX_BATCH) => {
+                    self.busy_poll.note_event();
+                    for fetched in fetched.drain(..) {
+                        self.disk_reader().on_completion(fetched);
+                        self.run_cores();
+                    }
+                }
+                Some(link) = self.receivers.links.recv() => {
+                    let (links, mut cx) = self.link_io();
+                    links.on_link(&mut cx, link);
+                }
+                Some(member) = self.receivers.refused.recv() => {
+                    self.dead_peers.on_refused(&self.env, &self.links, &mut self.pgs, member);
+                }
+                Some(result) = self.receivers.configs_persisted.recv() => self.on_configs_persisted(result),
+                Some(forgotten) = self.receivers.rows_deleted.recv() => {
+                    self.stale_replicas.on_row_deleted(&mut self.store, &mut self.pgs, forgotten);
+                }
+                _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if takes_clients => {
+                    self.on_incoming(&mut client_frames);
+                }
+                _ = tick.tick() => self.on_tick(),
+                () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                () = tokio::task::yield_now(), if self.moves.has_work() => {}
+                () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
+                () = self.busy_poll.keep_awake() => {}
+            }
+            self.finish_iteration();
+            self.advance_split().await;
+            self.env.counters.loop_iterations.fetch_add(1, Ordering::Relaxed);
+        };
+        self.stop(stopped).await;
+    }
+
+    async fn stop(mut self, done: Option<oneshot::Sender<()>>) {
+        self.requests.token_usage().report(&self.env);
+        self.connections.close_all();
+        self.links.stop();
+        if let Err(poison) = self.store.close().await {
+            tracing::error!(device = %self.env.own.device, error = %poison, "the device was not closed cleanly");
+        }
+        if let Some(done) = done {
+            // The caller may have stopped waiting.
+            let _ = done.send(());
+        }
+    }
+
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Accepted(accepted) => {
+                let (links, mut cx) = self.link_io();
+                accept(links, &mut cx, accepted);
+            }
+            Command::Map(map) => self.on_map(map),
+            Command::LogTime { term, log_time, at } => self.env.log_time.observe(term, log_time, at),
+            Command::Secrets(secrets) => self.clients.set_secrets(&self.env, secrets),
+            Command::Barrier(order, leader) => self.on_barrier_order(&order, leader),
+            Command::FindData(query, leader) => answer_data_query(&self.env, &self.store, &self.heads, query, &leader),
+            Command::TreesInForce(reported) => self.merger.set_reported_revisions(reported),
+            Command::Scrub(order) => self.scrub.set_order(order),
+            Command::ProposalRejected { pg, expected_epoch } => {
+                self.pgs.push(pg, Event::ProposalRejected { expected_epoch });
+            }
+            Command::Reconfigured { proposed_in, config } => self.on_reconfigured(proposed_in, config),
+            Command::Activated { pg, epoch } => self.pgs.push(pg, Event::Activated { epoch }),
+            #[cfg(test)]
+            Command::Hang { begun, until } => {
+                let _ = begun.send(());
+                let _ = until.recv();
+            }
+            Command::Stop(_) => unreachable!("the event loop handles `Stop`"),
+        }
+    }
+
+    fn on_incoming(&mut self, frames: &mut Vec<Incoming>) {
+        for incoming in frames.drain(..) {
+            match incoming {
+                Incoming::Frame(id, frame) => self.on_frame(id, frame),
+                Incoming::Closed(id, error) => {
+                    if error.as_ref().is_none_or(dead_peer_detection::is_closed_by_peer) {
+                        self.dead_peers.suspect(&self.env, &self.connections, id);
+                    }
+                    if let Some(error) = error {
+                        tracing::debug!(
+                            connection = id.0,
+                            error = &error as &dyn std::error::Error,
+                            "connection ended"
+                        );
+                    }
+                    match self.connections.close(id) {
+                        Some(RemoteEnd::Sdc { .. }) => self.clients.on_closed(id),
+                        Some(remote) => self.links.on_closed(&self.env, &mut self.pgs, id, remote),
+                        None => {}
+                    }
+                }
+            }
+            // Run the cores after each frame: a session opened by one frame admits the next.
+            self.run_cores();
+        }
+    }
+
+    fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
+        // Drop frames of a connection that was closed locally meanwhile, like those still in its socket.
+        let Some(remote) = self.connections.get(id).map(|connection| connection.remote) else { return };
+        // Leases are renewed on an idle device too, so they must not trigger busy polling.
+        if !matches!(remote, RemoteEnd::Lease(_)) {
+            self.busy_poll.note_event();
+        }
+        match remote {
+            RemoteEnd::Sdc { sdc, process } => {
+                let (clients, requests, mut cx) = self.client_io();
+                if let Some(reply) = clients.on_frame(requests, &mut cx, id, (sdc, process), frame) {
+                    self.run_cores();
+                    reply.send(&mut self.connections);
+                }
+            }
+            RemoteEnd::Replication(member) => {
+                self.links.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
+            }
+            RemoteEnd::Lease(member) => {
+                if let Err(why) =
+                    self.renewal.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
+                {
+                    self.links.drop_peer(&self.env, &mut self.connections, &mut self.pgs, id, member, &why);
+                }
+            }
+            RemoteEnd::MoveSource => {
+                let (_, requests, mut cx) = self.client_io();
+                on_source_frame(requests, &mut cx, id, &frame);
+            }
+            RemoteEnd::MoveTarget(_) => self.moves.on_target_frame(&self.env, &frame),
+        }
+    }
+
+    pub(super) fn on_tick(&mut self) {
+        let now = MonotonicTime::now();
+        self.pgs.broadcast(|| Event::Tick { jitter: rand::random() });
+        let (_, requests, mut cx) = self.client_io();
+        requests.cancel_expired(&mut cx);
+        self.renewal.tick(now);
+        if now.since(self.last_token_report) >= TOKEN_REPORT_INTERVAL {
+            self.last_token_report = now;
+            self.requests.token_usage().report(&self.env);
+        }
+        if now.since(self.last_gc_scan) >= GC_SCAN_INTERVAL {
+            self.last_gc_scan = now;
+            self.deleted_volumes.scan_store(&self.env, &mut self.store, &mut self.pgs, &mut self.clients, now);
+        }
+        if now.since(self.last_housekeeping) >= HOUSEKEEPING_INTERVAL {
+            self.last_housekeeping = now;
+            self.store.retry_preallocation();
+            self.store.housekeeping();
+            self.stale_replicas.scan(&self.env, &mut self.store, &self.pgs, &mut self.configs, &self.resync, now);
+            self.merger.compact(&mut self.store, &self.resync, &self.split);
+        }
+        self.collect_garbage();
+        self.merger.report_trees(&self.env, &self.heads, &mut self.requests);
+        self.merger.agree_on_trees(&self.env, &self.heads, &self.pgs);
+        self.merger.tick(&mut self.store, &self.pgs, &self.resync, &self.split);
+        self.usage.tick(&self.env, &self.store, &self.heads, &mut self.merger);
+        self.moves.tick(&self.env);
+        self.scrub.tick(&self.env, &self.store, &mut self.pgs, &self.split);
+        self.publish();
+    }
+
+    /// Runs the cores until no events are left, then flushes the sockets. Called after every event.
+    pub(super) fn finish_iteration(&mut self) {
+        self.run_cores();
+        self.advance_barriers();
+        self.advance_moves();
+        self.grant_resync_permits();
+        if self.renewal.is_scheduled() {
+            let now = MonotonicTime::now();
+            self.renewal.request_leases(&self.env, &self.links, &mut self.connections, &mut self.pgs, now);
+        }
+        self.connections.flush();
+        let confirmed = self.requests.confirmed_revision();
+        self.env.counters.confirmed.store(confirmed.0, Ordering::Release);
+    }
+
+    /// Passes all queued events to the replication cores and executes their effects.
+    pub(super) fn run_cores(&mut self) {
+        let mut effects: Vec<Effect<Payload>> = Vec::new();
+        while let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) {
+            for effect in effects.drain(..) {
+                self.execute(pg, effect);
+            }
+            self.resync.set_demand(pg, demand);
+        }
+    }
+
+    /// Grants resync permits to PGs as far as the rebuild policy allows.
+    fn grant_resync_permits(&mut self) {
+        let now = self.env.time();
+        while let Some(pg) = self.resync.grant(now) {
+            self.pgs.push(pg, Event::SyncPermit);
+            self.run_cores();
+            // Waiting client requests take priority over the next chunk.
+            if !self.receivers.incoming.clients.is_empty() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn on_durable(&mut self, durable: Result<Vec<store::Durable>, store::Poison>) {
+        if durable.is_ok() {
+            self.busy_poll.note_event();
+        }
+        self.pgs.on_durable(durable);
+    }
+
+    pub(super) fn publish(&mut self) {
+        super::stats::publish_counters::publish(
+            &self.env,
+            &self.store,
+            &self.pgs,
+            &self.requests,
+            &mut self.resync,
+            &self.deleted_volumes,
+        );
+    }
+
+    /// Borrows the components of client IO.
+    pub(super) fn client_io(&mut self) -> (&mut ClientIo, &mut Requests, RequestContext<'_>) {
+        let Self { clients, requests, env, resync, store, pgs, connections, heads, moves, .. } = self;
+        (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves })
+    }
+
+    /// Borrows the components that take a new link into service.
+    fn link_io(&mut self) -> (&mut Links, LinkContext<'_>) {
+        let Self { links, env, connections, pgs, dead_peers, renewal, .. } = self;
+        (links, LinkContext { env, connections, pgs, dead_peers, renewal })
+    }
+}

@@ -1,0 +1,204 @@
+//! Requests that were admitted but not yet answered: where each reply goes, and which requests must drain before a
+//! revocation is confirmed (S20).
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use pflex_common::clock::MonotonicTime;
+use pflex_proto::ids::{ChunkId, PgId, Revision, SdcId, VolumeId};
+
+use super::trace_spans::RequestSpan;
+use crate::{
+    admission::{Authorization, ConnectionId},
+    replication::{Extent, RequestId},
+};
+
+/// The kind of a client request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RequestKind {
+    /// Reads data.
+    Read,
+    /// Asks which blocks have data. The replication core treats it as a read of the same range, under the same rules
+    /// (S5, S6).
+    Allocation,
+    /// Asks which blocks differ from this snapshot. The replication core treats it as a read too.
+    Changes(VolumeId),
+    /// Writes, trims or zeroes a range.
+    Write,
+    /// Makes acknowledged writes durable, in a writeback pool.
+    Flush,
+}
+
+/// An admitted request that has not been answered yet.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingRequest {
+    pub(crate) connection: ConnectionId,
+    /// The request id in the frame header, which the reply echoes.
+    pub(crate) frame_request_id: u64,
+    pub(crate) sdc: SdcId,
+    pub(crate) volume: VolumeId,
+    pub(crate) pg: PgId,
+    pub(crate) extent: Extent,
+    pub(crate) kind: RequestKind,
+    pub(crate) admitted_at: MonotonicTime,
+    /// The chunk that the write may create, for which space is reserved on this device (S4).
+    pub(crate) reserved_chunk: Option<ChunkId>,
+    /// Checked again when a read's data arrives, and while a write waits to be ordered (S20). `None` for a volume
+    /// move's write.
+    pub(crate) authorization: Option<Authorization>,
+    /// The write was cancelled because its layer was closed, not because of its session (L6).
+    pub(crate) recalled: bool,
+    pub(crate) span: RequestSpan,
+}
+
+/// The table of pending requests.
+#[derive(Debug, Default)]
+pub(crate) struct PendingRequests {
+    open: HashMap<RequestId, PendingRequest>,
+    last: RequestId,
+    /// The number of pending requests that share each chunk's space reservation.
+    reservation_users: HashMap<(PgId, ChunkId), usize>,
+    /// For each map that revoked open requests: the revision of the previous map, and those requests. Maps skip
+    /// revisions, and the revocation may be any of the skipped ones.
+    drains: VecDeque<(Revision, HashSet<RequestId>)>,
+    newest: Revision,
+}
+
+impl PendingRequests {
+    pub(crate) fn add(&mut self, request: PendingRequest) -> RequestId {
+        self.last.0 += 1;
+        if let Some(chunk) = request.reserved_chunk {
+            *self.reservation_users.entry((request.pg, chunk)).or_default() += 1;
+        }
+        self.open.insert(self.last, request);
+        self.last
+    }
+
+    /// Allocates a new request id without registering a request, for internal use.
+    pub(crate) const fn next_id(&mut self) -> RequestId {
+        self.last.0 += 1;
+        self.last
+    }
+
+    /// Records that space for `chunk` is reserved for a pending request (S4).
+    pub(crate) fn set_reserved_chunk(&mut self, id: RequestId, chunk: ChunkId) {
+        if let Some(request) = self.open.get_mut(&id) {
+            request.reserved_chunk = Some(chunk);
+            *self.reservation_users.entry((request.pg, chunk)).or_default() += 1;
+        }
+    }
+
+    pub(crate) fn mark_recalled(&mut self, id: RequestId) {
+        self.open.entry(id).and_modify(|request| request.recalled = true);
+    }
+
+    pub(crate) fn remove(&mut self, id: RequestId) -> Option<PendingRequest> {
+        for (_, waiting) in &mut self.drains {
+            waiting.remove(&id);
+        }
+        let request = self.open.remove(&id)?;
+        if let Some(chunk) = request.reserved_chunk
+            && let Some(count) = self.reservation_users.get_mut(&(request.pg, chunk))
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.reservation_users.remove(&(request.pg, chunk));
+            }
+        }
+        Some(request)
+    }
+
+    /// Returns whether any pending request still needs this chunk's space reservation.
+    pub(crate) fn needs_reservation(&self, pg: PgId, chunk: ChunkId) -> bool {
+        self.reservation_users.contains_key(&(pg, chunk))
+    }
+
+    pub(crate) fn get(&self, id: RequestId) -> Option<&PendingRequest> {
+        self.open.get(&id)
+    }
+
+    pub(crate) fn ids(&self) -> impl ExactSizeIterator<Item = RequestId> {
+        self.open.keys().copied()
+    }
+
+    /// Returns the requests that match the predicate `of`, with their PGs.
+    pub(crate) fn matching(&self, of: impl Fn(&PendingRequest) -> bool) -> Vec<(RequestId, PgId)> {
+        self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
+    }
+
+    /// Records that map `revision` is confirmed once these requests are answered. Some may be answered already:
+    /// cancelling a request that waits at the gate answers it at once.
+    pub(crate) fn drain(&mut self, revision: Revision, mut requests: HashSet<RequestId>) {
+        let previous = std::mem::replace(&mut self.newest, revision);
+        requests.retain(|request| self.open.contains_key(request));
+        if !requests.is_empty() {
+            self.drains.push_back((previous, requests));
+        }
+    }
+
+    /// Returns the newest map revision whose revoked requests have all been answered.
+    pub(crate) fn confirmed(&mut self) -> Revision {
+        while self.drains.front().is_some_and(|(_, waiting)| waiting.is_empty()) {
+            self.drains.pop_front();
+        }
+        self.drains.front().map_or(self.newest, |(previous, _)| *previous)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(volume: u64) -> PendingRequest {
+        PendingRequest {
+            connection: ConnectionId(1),
+            frame_request_id: 1,
+            sdc: SdcId(1),
+            volume: VolumeId(volume),
+            pg: PgId::default(),
+            extent: Extent { offset: 0, length: 1 },
+            kind: RequestKind::Write,
+            admitted_at: MonotonicTime::default(),
+            reserved_chunk: None,
+            authorization: Some(crate::admission::test_authority()),
+            recalled: false,
+            span: RequestSpan::default(),
+        }
+    }
+
+    #[test]
+    fn a_revocation_is_confirmed_when_older_admissions_have_drained() {
+        let mut pending = PendingRequests::default();
+        let revoked = pending.add(request(1));
+        let other = pending.add(request(2));
+        let waiting = pending.matching(|request| request.volume == VolumeId(1)).into_iter().map(|(id, _)| id).collect();
+        pending.drain(Revision(6), HashSet::new());
+        pending.drain(Revision(7), waiting);
+        pending.drain(Revision(9), HashSet::new());
+        assert_eq!(pending.confirmed(), Revision(6));
+        pending.remove(other);
+        assert_eq!(pending.confirmed(), Revision(6));
+        pending.remove(revoked);
+        assert_eq!(pending.confirmed(), Revision(9));
+    }
+
+    #[test]
+    fn revisions_that_a_map_skipped_are_not_confirmed_before_its_revocations() {
+        let mut pending = PendingRequests::default();
+        let revoked = pending.add(request(1));
+        pending.drain(Revision(5), HashSet::new());
+        pending.drain(Revision(9), [revoked].into());
+        assert_eq!(pending.confirmed(), Revision(5), "the unmap may have been revision 6");
+    }
+
+    #[test]
+    fn a_reservation_is_needed_until_its_last_request_is_answered() {
+        let (mut pending, pg, chunk) = (PendingRequests::default(), PgId::default(), ChunkId::default());
+        let [first, resent] =
+            [(); 2].map(|()| pending.add(PendingRequest { reserved_chunk: Some(chunk), ..request(1) }));
+        pending.remove(first);
+        pending.remove(first);
+        assert!(pending.needs_reservation(pg, chunk));
+        pending.remove(resent);
+        assert!(!pending.needs_reservation(pg, chunk));
+    }
+}

@@ -1,0 +1,266 @@
+//! Reads the store for the replication cores, and turns the results into their events.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use pflex_proto::{
+    codec::Wire as _,
+    data::AllocationReply,
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, PgId, Version},
+    tree::View,
+};
+use tokio::sync::mpsc;
+
+use super::{
+    pending_requests::RequestKind,
+    store_conversions::{differing_range, differing_runs, extract_extent},
+};
+use crate::{
+    payload::Payload,
+    replication::{ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk},
+    store::{self, BlockRange, ReadData, ReadError, Store},
+    worker::{
+        pg::table::PgTable,
+        shared_env::Env,
+        snapshot::{
+            compare_layers::{BadBlockSearch, can_supply, changed_blocks, read_layer},
+            head_layers::HeadLayers,
+        },
+    },
+};
+
+/// The channel on which asynchronous reads complete. Unbounded, but has one message per store read in flight, and the
+/// replication cores limit those.
+pub(crate) type ReadCompletions = mpsc::UnboundedSender<ReadCompletion>;
+
+/// The completion of an asynchronous disk read.
+#[derive(Debug)]
+pub(crate) enum ReadCompletion {
+    /// A store read.
+    Data { pg: PgId, purpose: ReadPurpose, result: Result<ReadData, ReadError> },
+    /// A finished read whose result is ready as an event for the replication core.
+    Event { pg: PgId, found: Event<Payload> },
+    /// One layer of a chunk stack has been searched for unreadable blocks.
+    LayerSearched(Box<BadBlockSearch>),
+    /// A scrub's read of a whole chunk failed, so each block must be read separately.
+    ChunkUnreadable { pg: PgId, round: Round, chunk: ChunkId },
+}
+
+/// What a store read is for.
+#[derive(Debug)]
+pub(crate) enum ReadPurpose {
+    Read { request: RequestId, range: BlockRange, extent: Extent },
+    Merge { request: RequestId, range: BlockRange, extent: Extent, data: Payload },
+    Blocks { round: Round, chunk: ChunkId, of: LiveLayer, extent: Extent },
+    Difference { round: Round, chunk: ChunkId, version: Option<Version>, range: BlockRange, theirs: Vec<u32> },
+}
+
+/// A read of a byte range of a chunk, on behalf of a request.
+pub(crate) struct RangeRead {
+    pub(crate) request: RequestId,
+    pub(crate) chunk: ChunkId,
+    pub(crate) view: Option<Arc<View>>,
+    pub(crate) extent: Extent,
+}
+
+/// Executes the effects that read stored data. Borrowed for one effect or one completion.
+pub(crate) struct DiskReader<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) completions: &'a ReadCompletions,
+    pub(crate) store: &'a mut Store,
+    pub(crate) pgs: &'a mut PgTable,
+    /// Caches the views of snapshots.
+    pub(crate) heads: &'a mut HeadLayers,
+}
+
+impl DiskReader<'_> {
+    /// Executes a read of the kind `kind`; `None` for the read of a volume move.
+    pub(crate) fn read(&mut self, pg: PgId, read: RangeRead, kind: Option<RequestKind>) {
+        let RangeRead { request, chunk, view, extent } = read;
+        let Some(range) = BlockRange::covering(extent.offset, extent.length) else {
+            return self.pgs.push(pg, Event::ReadDone { request, data: None });
+        };
+        let written = match (kind, view) {
+            (Some(RequestKind::Allocation), None) => self.store.written(chunk, range),
+            (Some(RequestKind::Allocation), Some(view)) => self.store.written_through(&view, chunk, range),
+            (Some(RequestKind::Changes(since)), view) => {
+                changed_blocks(self.store, self.heads, chunk, view.as_deref(), since)
+            }
+            (Some(RequestKind::Read | RequestKind::Write | RequestKind::Flush) | None, view) => {
+                let read = self.read_through(view.as_deref(), chunk, range);
+                return self.fetch(pg, read, ReadPurpose::Read { request, range, extent });
+            }
+        };
+        let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
+        self.pgs.push(pg, Event::ReadDone { request, data });
+    }
+
+    /// Reads the blocks around an unaligned write, to merge `data` into them (S15).
+    pub(crate) fn read_for_merge(&mut self, pg: PgId, read: RangeRead, data: Payload) {
+        let RangeRead { request, chunk, view, extent } = read;
+        match BlockRange::covering(extent.offset, extent.length) {
+            Some(range) => {
+                let read = self.read_through(view.as_deref(), chunk, range);
+                self.fetch(pg, read, ReadPurpose::Merge { request, range, extent, data });
+            }
+            None => self.pgs.push(pg, Event::Merged { request, merged: None }),
+        }
+    }
+
+    /// Reads the blocks whose checksums differ from those of another replica.
+    pub(crate) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
+        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let own = self.store.checksums(chunk).map(|sums| sums.blocks).unwrap_or_default();
+        match differing_range(&own, &theirs) {
+            Some(range) => {
+                let read = self.store.read(chunk, range);
+                self.fetch(pg, read, ReadPurpose::Difference { round, chunk, version, range, theirs });
+            }
+            None => {
+                let image = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
+                self.pgs.push(pg, Event::DeltaRead { round, chunk, image });
+            }
+        }
+    }
+
+    /// Reads blocks for the repair of another replica.
+    pub(crate) fn read_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId, of: LiveLayer, extent: Extent) {
+        let has = can_supply(self.store, self.pgs.trees(), &of, chunk, extent);
+        match BlockRange::from_bytes(extent.offset, extent.length).filter(|_| has) {
+            Some(range) => {
+                let read = read_layer(self.store, &of, chunk, range);
+                self.fetch(pg, read, ReadPurpose::Blocks { round, chunk, of, extent });
+            }
+            None => {
+                let none = Event::BlocksRead { round, chunk, live_layer: of, extent, version: None, data: None };
+                self.pgs.push(pg, none);
+            }
+        }
+    }
+
+    fn read_through(&mut self, view: Option<&View>, chunk: ChunkId, range: BlockRange) -> store::Read {
+        match view {
+            None => self.store.read(chunk, range),
+            Some(view) => self.store.read_through(view, chunk, range),
+        }
+    }
+
+    /// Completes a store read: immediately if the data is in memory or the page cache, otherwise when the disk answers.
+    fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: ReadPurpose) {
+        match (&mut read).now_or_never() {
+            Some(result) => self.on_completion(ReadCompletion::Data { pg, purpose, result }),
+            None => {
+                let fetched = self.completions.clone();
+                tokio::task::spawn_local(async move {
+                    // The receiver is gone if the event loop has ended.
+                    drop(fetched.send(ReadCompletion::Data { pg, purpose, result: read.await }));
+                });
+            }
+        }
+    }
+
+    /// Finds the unreadable blocks of an extent by reading each separately, because a multi-block read fails as a
+    /// whole.
+    pub(crate) fn find_unreadable(&mut self, pg: PgId, round: Round, chunk: ChunkId, extent: Extent) {
+        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let blocks = BlockRange::from_bytes(extent.offset, extent.length).map(BlockRange::blocks).unwrap_or_default();
+        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
+        let reads: Vec<_> = blocks.filter_map(one).collect();
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let mut blocks = Vec::new();
+            for (block, read) in reads {
+                if read.await.is_err() {
+                    blocks.push(block);
+                }
+            }
+            let blocks = blocks.into_iter().map(LayerBlock::in_base_layer).collect();
+            let found = Event::UnreadableFound { round, chunk, version, blocks };
+            // The receiver is gone if the event loop has ended.
+            drop(fetched.send(ReadCompletion::Event { pg, found }));
+        });
+    }
+
+    /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
+    /// the same instant, regardless of concurrent writes.
+    pub(crate) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        let (version, sums) = self.version_and_checksums(chunk);
+        let read = self.store.read(chunk, BlockRange::WHOLE);
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let fetched_now = match read.await {
+                Ok(_) => {
+                    let verified = VerifiedChunk { version, sums, bad: Vec::new() };
+                    ReadCompletion::Event { pg, found: Event::Verified { round, chunk, verified } }
+                }
+                Err(_) => ReadCompletion::ChunkUnreadable { pg, round, chunk },
+            };
+            // The receiver is gone if the event loop has ended.
+            drop(fetched.send(fetched_now));
+        });
+    }
+
+    /// Reads each block of a chunk separately to find the unreadable ones.
+    fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        let (version, sums) = self.version_and_checksums(chunk);
+        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
+        let reads: Vec<_> = BlockRange::WHOLE.blocks().filter_map(one).collect();
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let mut bad = Vec::new();
+            for (block, read) in reads {
+                if read.await.is_err() {
+                    bad.push(LayerBlock::in_base_layer(block));
+                }
+            }
+            let verified = VerifiedChunk { version, sums, bad };
+            let found = Event::Verified { round, chunk, verified };
+            // The receiver is gone if the event loop has ended.
+            drop(fetched.send(ReadCompletion::Event { pg, found }));
+        });
+    }
+
+    fn version_and_checksums(&self, chunk: ChunkId) -> (Option<pflex_proto::ids::Version>, Sums) {
+        let stored = self.store.checksums(chunk);
+        stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks)))
+    }
+
+    pub(crate) fn on_completion(&mut self, fetched: ReadCompletion) {
+        let (pg, purpose, result) = match fetched {
+            ReadCompletion::Data { pg, purpose, result } => (pg, purpose, result),
+            ReadCompletion::Event { pg, found } => return self.pgs.push(pg, found),
+            ReadCompletion::LayerSearched(search) => return self.search_next(search),
+            ReadCompletion::ChunkUnreadable { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
+        };
+        let data = result
+            .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed"))
+            .ok();
+        let event = match purpose {
+            ReadPurpose::Read { request, range, extent } => {
+                Event::ReadDone { request, data: data.map(|read| extract_extent(&read, range, extent)) }
+            }
+            ReadPurpose::Merge { request, range, extent, data: new } => {
+                let at = extent.offset - u32::from(range.first()) * BLOCK_SIZE;
+                let merged = data.and_then(|read| store::patch_blocks(&read.data, at as usize, &new.data));
+                let offset = u32::from(range.first()) * BLOCK_SIZE;
+                let whole = Extent { offset, length: u32::from(range.count()) * BLOCK_SIZE };
+                Event::Merged { request, merged: merged.map(|(bytes, sums)| (whole, Payload::verified(bytes, sums))) }
+            }
+            ReadPurpose::Blocks { round, chunk, of, extent } => {
+                let version = data.as_ref().and_then(|read| read.version);
+                let data = data.map(|read| Payload::verified(read.data, read.checksums));
+                Event::BlocksRead { round, chunk, live_layer: of, extent, version, data }
+            }
+            ReadPurpose::Difference { round, chunk, version, range, theirs } => {
+                // The chunk may have changed since the read was issued. The core's ordering covers that: a write
+                // forwarded after this read also arrives after it at the other replica.
+                let runs = data.map(|read| differing_runs(&read, range.first(), &theirs));
+                let image = runs.map(|runs| ChunkDelta { version, tree: None, runs, more: false });
+                Event::DeltaRead { round, chunk, image }
+            }
+        };
+        self.pgs.push(pg, event);
+    }
+}

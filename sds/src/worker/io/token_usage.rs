@@ -1,0 +1,56 @@
+//! Accounting of token usage and of refused tokens, buffered until it is reported to the MDM.
+
+use std::collections::HashMap;
+
+use pflex_proto::{ids::TokenId, pb::TokenUse};
+
+use crate::{
+    admission::{BadTokens, Source, TokenFault, to_proto},
+    worker::{commands_and_reports::Report, shared_env::Env},
+};
+
+/// Maximum number of tokens in one usage report. In per-io mode every operation has its own token.
+const MAX_TOKENS_PER_REPORT: usize = 16_384;
+
+/// Token usage and token refusals since the last report.
+#[derive(Debug, Default)]
+pub(crate) struct TokenUsage {
+    uses: HashMap<TokenId, TokenUse>,
+    bad_tokens: BadTokens,
+}
+
+impl TokenUsage {
+    /// Records a refused token.
+    pub(crate) fn record_bad_token(&mut self, source: Option<Source>, flaw: TokenFault) {
+        self.bad_tokens.record(source, flaw);
+    }
+
+    /// Records an operation that was executed under `token`.
+    pub(crate) fn record_use(&mut self, env: &Env, token: TokenId, wrote: bool, bytes: u64) {
+        if self.uses.len() >= MAX_TOKENS_PER_REPORT {
+            self.report(env);
+        }
+        let used = self.uses.entry(token).or_insert_with(|| TokenUse { token_id: token.0, ..Default::default() });
+        if wrote {
+            used.writes += 1;
+            used.written_bytes += bytes;
+        } else {
+            used.reads += 1;
+            used.read_bytes += bytes;
+        }
+    }
+
+    pub(crate) fn report(&mut self, env: &Env) {
+        if !self.uses.is_empty() {
+            let uses = self.uses.drain().map(|(_, used)| used).collect();
+            // Accounting must never slow IO: if the report queue is full, the report is dropped with a warning.
+            if env.reports.try_send(Report::TokenUses(uses)).is_err() {
+                tracing::warn!(device = %env.own.device, "token usage report dropped: the report queue is full");
+            }
+        }
+        let bad: Vec<_> = self.bad_tokens.drain().into_iter().map(to_proto).collect();
+        if !bad.is_empty() && env.reports.try_send(Report::BadTokens(bad)).is_err() {
+            tracing::warn!(device = %env.own.device, "report of refused tokens dropped: the report queue is full");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Tracing spans for a device's work on client requests. Without a collector no spans are created, at no cost.
+
+use std::collections::VecDeque;
+
+use pflex_common::{
+    frame_io::Frame,
+    telemetry::trace::{self, ActiveSpan, Context, Kind},
+};
+use pflex_proto::{
+    frame::TraceBytes,
+    ids::{DeviceId, PgId},
+};
+
+use super::pending_requests::{PendingRequest, RequestKind};
+use crate::replication::EffectTicket;
+
+/// The span of a request, from arrival to reply.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RequestSpan {
+    /// The client's trace context, which is forwarded if this server exports no spans itself.
+    client_context: Option<Context>,
+    own: Option<ActiveSpan>,
+}
+
+impl RequestSpan {
+    pub(crate) fn from_frame(frame: &Frame) -> Self {
+        Self { client_context: frame.trace, own: trace::is_enabled().then(|| ActiveSpan::server(frame.trace)) }
+    }
+
+    /// Returns the trace context to forward to the other replicas.
+    pub(crate) fn context_to_forward(&self) -> Option<TraceBytes> {
+        self.own.as_ref().map(ActiveSpan::context).or(self.client_context).map(Context::to_bytes)
+    }
+
+    /// Ends the span. `refusal` returns the reason if the request failed, and is called only if there is a span.
+    pub(crate) fn end(self, device: DeviceId, request: &PendingRequest, refusal: impl FnOnce() -> Option<String>) {
+        let Some(span) = self.own else { return };
+        span.end(refusal(), || {
+            let name = match request.kind {
+                RequestKind::Read => "sds read",
+                RequestKind::Allocation => "sds allocation",
+                RequestKind::Changes(_) => "sds changes",
+                RequestKind::Write => "sds write",
+                RequestKind::Flush => "sds flush",
+            };
+            (name, vec![("pflex.device.id", device.to_string()), ("pflex.group.id", request.pg.to_string())])
+        });
+    }
+}
+
+/// The spans of one PG's writes that are not yet durable in the journal.
+#[derive(Debug, Default)]
+pub(crate) struct JournalSpans {
+    in_flight: VecDeque<(EffectTicket, ActiveSpan)>,
+}
+
+impl JournalSpans {
+    /// Starts the span of a traced write that is about to be submitted to the store.
+    pub(crate) fn begin(trace: Option<TraceBytes>) -> Option<ActiveSpan> {
+        let request = trace.filter(|_| trace::is_enabled()).and_then(|trace| Context::from_bytes(&trace))?;
+        Some(ActiveSpan::child_of(request, Kind::Internal))
+    }
+
+    /// Tracks the span of a write that was submitted to the store.
+    pub(crate) fn push(&mut self, ticket: EffectTicket, span: Option<ActiveSpan>) {
+        self.in_flight.extend(span.map(|span| (ticket, span)));
+    }
+
+    /// Ends the spans of all writes up to `through`, which are durable.
+    pub(crate) fn durable(&mut self, through: EffectTicket, device: DeviceId, pg: PgId) {
+        while let Some((_, span)) = self.in_flight.pop_front_if(|(ticket, _)| *ticket <= through) {
+            end_journal(span, None, device, pg);
+        }
+    }
+
+    /// Ends all spans as failed.
+    pub(crate) fn fail(&mut self, device: DeviceId, pg: PgId) {
+        for (_, span) in self.in_flight.drain(..) {
+            end_journal(span, Some("the replica cannot apply the write".to_owned()), device, pg);
+        }
+    }
+}
+
+fn end_journal(span: ActiveSpan, failure: Option<String>, device: DeviceId, pg: PgId) {
+    span.end(failure, || {
+        ("sds journal", vec![("pflex.device.id", device.to_string()), ("pflex.group.id", pg.to_string())])
+    });
+}

@@ -1,0 +1,178 @@
+//! Tells a client which chunks of a range are already zeros (S13), so that it need not send writes to zero them.
+//!
+//! One query covers all chunks whose primary is this device, and is answered at once from memory. It changes nothing
+//! and follows the rules of a read, so it needs no ordering and may be duplicated or late.
+
+use pflex_proto::{
+    data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply},
+    geometry::CHUNK_SIZE,
+    ids::{ChunkId, ChunkIndex, LayerId},
+};
+
+use crate::{
+    admission::{AdmissionError, Authorization, IoIntent},
+    replication::ChunkEntry,
+    store::Store,
+    worker::{pg::table::PgTable, shared_env::Env, snapshot::head_layers::HeadLayers},
+};
+
+/// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
+pub(crate) fn find_zeros(
+    env: &Env,
+    store: &Store,
+    pgs: &PgTable,
+    heads: &mut HeadLayers,
+    io: &IoHeader,
+    chunks: u32,
+    authorization: &Authorization,
+) -> Result<ZerosReply, AdmissionError> {
+    let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
+    let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
+        return Err((RefusalCode::BadRange, format!("invalid range: {chunks} chunks from {}", io.chunk)).into());
+    };
+    let now = env.auth_context();
+    let volume = authorization.check_valid(now)?;
+    let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
+    // A token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
+    // check one byte.
+    let pg = env.map.pg_of(volume, ChunkIndex(last)).unwrap_or(io.pg);
+    authorization.check_io(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, IoIntent::Write, now)?;
+    let mut reply = ZerosReply::default();
+    // A failed store's tables are ahead of its disk and cannot be trusted.
+    if store.poison().is_some() {
+        return Ok(reply);
+    }
+    // If writes to the range are being held, report no zeros: the client then sends the writes, and they wait.
+    let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
+    let Some(head) = heads.head_for(&env.map, &whole_last, true) else { return Ok(reply) };
+    let has_data = |stack| match &head.view {
+        None => store.has_unit(stack),
+        Some(view) => store.stack(stack).is_some_and(|stack| stack.first_data(view, 0).is_some()),
+    };
+    let time = env.time();
+    for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {
+        let chunk = ChunkId { layer: LayerId(0), ..chunk };
+        let replica = env.map.pg_of(volume, chunk.index).and_then(|pg| pgs.get(&pg));
+        let found = || {
+            let entry = store.chunk(chunk)?;
+            Some(ChunkEntry { chunk, version: entry.version })
+        };
+        if let Some(replica) = replica
+            && !has_data(chunk)
+            && replica.core.reads_zeros(time, pgs.leases(), found())
+        {
+            reply.insert(nth);
+        }
+    }
+    Ok(reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use pflex_common::clock::MonotonicTime;
+    use pflex_proto::ids::{
+        Epoch, LogTime, OperationId, PgId, PoolId, Sequence, SessionId, Version, VolatilityId, VolumeId, VtreeId,
+    };
+
+    use super::*;
+    use crate::{
+        admission::{test_authority, test_map},
+        replication::{CoreConfig, Event},
+        store::{BlockRange, Client, Lane, OrderedWrite, Origin, Run},
+        worker::{event_loop::Worker, io::zero_chunk_query::find_zeros, testing},
+    };
+
+    const PG: PgId = PgId { pool: PoolId(1), index: pflex_proto::ids::PgIndex(0) };
+
+    /// Returns a worker that holds the only replica of the test's 8-chunk volume.
+    fn worker() -> Worker {
+        let (device, meta) = testing::disk();
+        let (config, _reports) = testing::config(device, &meta);
+        let (_commands, commands) = tokio::sync::mpsc::channel(1);
+        let mut worker = Worker::new(config, Arc::default(), commands);
+        worker.env.map = Arc::new(test_map(1));
+        worker.env.log_time.observe(1, LogTime(10), MonotonicTime::now());
+        worker.pgs.get_or_create(&worker.links, PG);
+        worker
+    }
+
+    fn make_primary(worker: &mut Worker) {
+        let config = CoreConfig {
+            pg: PG,
+            epoch: Epoch(1),
+            primary: Some(worker.env.own.device),
+            in_sync: vec![worker.env.own],
+            volatility: VolatilityId(1),
+            writeback: false,
+            forced: false,
+            needs_activation: false,
+        };
+        worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
+        // Long after any lease of an earlier incarnation has expired.
+        let (now, mut effects) = (worker.env.time().plus(Duration::from_secs(60)), Vec::new());
+        while let Some((pg, _)) = worker.pgs.handle_next(|| now, &mut effects) {
+            effects.drain(..).for_each(|effect| worker.execute(pg, effect));
+        }
+        assert!(worker.pgs[&PG].core.is_serving());
+    }
+
+    fn write(worker: &mut Worker, index: u64, sequence: u64, run: Run) {
+        let client = Client { sdc: pflex_proto::ids::SdcId(3), volume: VolumeId(1) };
+        let written = worker.store.apply(OrderedWrite {
+            pg: PG,
+            chunk: chunk(index),
+            version: Version { epoch: Epoch(1), sequence: Sequence(sequence) },
+            run,
+            origin: Origin { client, operation: OperationId(sequence), low_water: OperationId(0) },
+            watermark: Sequence(0),
+            volatility: VolatilityId(1),
+            lane: Lane::Client,
+        });
+        written.unwrap();
+    }
+
+    fn chunk(index: u64) -> ChunkId {
+        ChunkId { vtree: VtreeId(1), index: ChunkIndex(index), ..ChunkId::default() }
+    }
+
+    fn query(worker: &mut Worker, first: u64, chunks: u32) -> Result<Vec<u32>, RefusalCode> {
+        let io = IoHeader {
+            session: SessionId(1),
+            session_sequence: 1,
+            volume: VolumeId(1),
+            pg: PG,
+            epoch: Epoch(1),
+            chunk: chunk(first),
+            offset: 4096,
+            length: 4096,
+        };
+        let reply =
+            find_zeros(&worker.env, &worker.store, &worker.pgs, &mut worker.heads, &io, chunks, &test_authority());
+        reply.map(|reply| reply.iter().collect()).map_err(|refused| refused.code)
+    }
+
+    #[test]
+    fn a_primary_reports_empty_chunks_whose_last_write_is_committed() {
+        let mut worker = worker();
+        assert_eq!(query(&mut worker, 0, 8), Ok(vec![]), "nobody knows yet who leads");
+        make_primary(&mut worker);
+        assert_eq!(query(&mut worker, 0, 8), Ok((0..8).collect()));
+        write(&mut worker, 3, 1, Run::data(BlockRange::new(0, 1).unwrap(), vec![1; 4096].into()));
+        write(&mut worker, 5, 2, Run::zeros(BlockRange::WHOLE));
+        assert_eq!(query(&mut worker, 0, 8), Ok(vec![0, 1, 2, 4, 6, 7]), "3 has data, and 5 is not committed");
+        assert_eq!(query(&mut worker, 4, 3), Ok(vec![0, 2]));
+        let chunks = worker.store.stats().chunks;
+        assert_eq!(chunks, 2, "asking leaves nothing");
+    }
+
+    #[test]
+    fn empty_or_out_of_bounds_ranges_are_refused() {
+        let mut worker = worker();
+        make_primary(&mut worker);
+        for (first, chunks) in [(0, 0), (0, 9), (7, 2), (1, u32::MAX), (u64::MAX, 2), (0, MAX_ZEROS_CHUNKS + 1)] {
+            assert_eq!(query(&mut worker, first, chunks), Err(RefusalCode::BadRange), "{chunks} from {first}");
+        }
+    }
+}

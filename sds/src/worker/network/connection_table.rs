@@ -1,0 +1,200 @@
+//! The open connections of this device: the peer of each, and which ones have frames to send.
+
+use std::collections::HashMap;
+
+use bytes::{Bytes, BytesMut};
+use pflex_common::net::data_connection::{self, DataStream};
+use pflex_proto::{
+    codec::Wire,
+    data::{Refusal, RefusalCode},
+    frame::{FrameKind, TRACES_SINCE, TraceBytes},
+    ids::{DeviceId, Member, ProcessId, SdcId},
+};
+use tokio::sync::mpsc;
+use tokio_util::sync::DropGuard;
+
+use super::connection_tasks::{self, Incoming, Outgoing};
+use crate::{admission::ConnectionId, worker::peers::wire::LastTrees};
+
+/// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
+const CLIENT_INBOX_CAPACITY: usize = 256;
+/// Capacity of the queue of frames from other replicas. The queue is separate and has priority, so that a client flood
+/// never delays replication (S24).
+const PEER_INBOX_CAPACITY: usize = 1024;
+
+/// The kind and identity of a connection's remote end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RemoteEnd {
+    Sdc {
+        sdc: SdcId,
+        process: ProcessId,
+    },
+    Replication(Member),
+    Lease(Member),
+    /// A device that sends the data of a volume move to this device.
+    MoveSource,
+    /// A device that receives the data of a volume move from this device.
+    MoveTarget(DeviceId),
+}
+
+/// An open connection.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) remote: RemoteEnd,
+    /// The remote address; `None` if the connection was already closed when it was queried.
+    pub(crate) address: Option<std::net::IpAddr>,
+    pub(crate) outgoing: Outgoing,
+    /// Has frames queued since the last flush.
+    dirty: bool,
+    /// The negotiated protocol version.
+    pub(crate) version: u16,
+    /// The layer trees last sent and received on this connection.
+    pub(crate) trees: LastTrees,
+    /// Dropped with the connection; tells the dialing task, if there is one, to dial again.
+    _redial_guard: Option<DropGuard>,
+}
+
+/// The table of open connections.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    open: HashMap<ConnectionId, Connection>,
+    next: ConnectionId,
+    dirty: Vec<ConnectionId>,
+    client_inbox: mpsc::Sender<Incoming>,
+    peer_inbox: mpsc::Sender<Incoming>,
+    /// In the simulator frames go here, not to sockets.
+    #[cfg(test)]
+    pub(crate) tap: Option<Vec<crate::worker::testing::snapshot_sim::SentFrame>>,
+}
+
+/// The receive queues that all connections feed.
+#[derive(Debug)]
+pub(crate) struct Inboxes {
+    pub(crate) clients: mpsc::Receiver<Incoming>,
+    pub(crate) peers: mpsc::Receiver<Incoming>,
+}
+
+impl Connections {
+    pub(crate) fn new() -> (Self, Inboxes) {
+        let (client_inbox, clients) = mpsc::channel(CLIENT_INBOX_CAPACITY);
+        let (peer_inbox, peers) = mpsc::channel(PEER_INBOX_CAPACITY);
+        let connections = Self {
+            open: HashMap::new(),
+            next: ConnectionId(1),
+            dirty: Vec::new(),
+            client_inbox,
+            peer_inbox,
+            #[cfg(test)]
+            tap: None,
+        };
+        (connections, Inboxes { clients, peers })
+    }
+
+    /// Starts the tasks of a connection that uses protocol `version`.
+    pub(crate) fn open(
+        &mut self,
+        (remote, version): (RemoteEnd, u16),
+        stream: DataStream,
+        leftover: BytesMut,
+        redial_guard: Option<DropGuard>,
+    ) -> ConnectionId {
+        let id = self.next;
+        self.next = ConnectionId(id.0 + 1);
+        let inbox = match remote {
+            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => self.client_inbox.clone(),
+            RemoteEnd::Replication(_) | RemoteEnd::Lease(_) | RemoteEnd::MoveTarget(_) => self.peer_inbox.clone(),
+        };
+        let address = data_connection::peer_ip(&stream);
+        let outgoing = connection_tasks::start(id, stream, leftover, inbox);
+        self.open.insert(
+            id,
+            Connection {
+                remote,
+                address,
+                outgoing,
+                dirty: false,
+                version,
+                trees: LastTrees::default(),
+                _redial_guard: redial_guard,
+            },
+        );
+        id
+    }
+
+    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+        self.open.get_mut(&id)
+    }
+
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<&Connection> {
+        self.open.get(&id)
+    }
+
+    /// Ends the tasks of a connection, if it is open.
+    pub(crate) fn close(&mut self, id: ConnectionId) -> Option<RemoteEnd> {
+        let connection = self.open.remove(&id)?;
+        connection.outgoing.close();
+        Some(connection.remote)
+    }
+
+    /// Closes every connection, for device shutdown.
+    pub(crate) fn close_all(&self) {
+        for connection in self.open.values() {
+            connection.outgoing.close();
+        }
+    }
+
+    /// Queues a frame on a connection.
+    pub(crate) fn push(
+        &mut self,
+        id: ConnectionId,
+        kind: FrameKind,
+        request_id: u64,
+        message: &impl Wire,
+        payload: Bytes,
+    ) {
+        self.push_traced(id, (kind, request_id), None, message, payload);
+    }
+
+    /// Queues the refusal of a request.
+    pub(crate) fn refuse(&mut self, id: ConnectionId, request_id: u64, code: RefusalCode, why: String) {
+        self.push(id, FrameKind::Refusal, request_id, &Refusal { code, config: None, why }, Bytes::new());
+    }
+
+    /// Queues a frame with the trace context of a client request. The context is omitted for peers too old to know it.
+    pub(crate) fn push_traced(
+        &mut self,
+        id: ConnectionId,
+        (kind, request_id): (FrameKind, u64),
+        trace: Option<TraceBytes>,
+        message: &impl Wire,
+        payload: Bytes,
+    ) {
+        #[cfg(test)]
+        if let Some(tap) = &mut self.tap {
+            return tap.push(crate::worker::testing::snapshot_sim::SentFrame {
+                connection: id,
+                kind,
+                request_id,
+                body: message.to_bytes(),
+                payload,
+            });
+        }
+        let Some(connection) = self.open.get_mut(&id) else { return };
+        let trace = trace.filter(|_| connection.version >= TRACES_SINCE);
+        connection.outgoing.push((kind, request_id, trace), message, payload);
+        if !connection.dirty {
+            connection.dirty = true;
+            self.dirty.push(id);
+        }
+    }
+
+    /// Wakes the sender task of every connection that has queued frames.
+    pub(crate) fn flush(&mut self) {
+        for id in self.dirty.drain(..) {
+            if let Some(connection) = self.open.get_mut(&id) {
+                connection.dirty = false;
+                connection.outgoing.flush();
+            }
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! The sockets of a data thread, to clients and to peers.
+
+pub(super) mod connection_table;
+pub(super) mod connection_tasks;
+pub(super) mod handshake;

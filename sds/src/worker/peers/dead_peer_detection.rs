@@ -1,0 +1,127 @@
+//! This device's half of proof of death (S8): finds peers that have terminated, so that their leases need not be waited
+//! out.
+//!
+//! A peer's incarnation has ended if a newer one has registered. It has also ended if the peer closed its connections
+//! to this device, refuses new ones, and the MDM leader has observed the same. Either observation alone proves nothing:
+//! a firewall may reject connections, and an exiting process may close its listener before its last connection.
+//! Timeouts prove nothing.
+
+use std::{collections::HashMap, io, time::Duration};
+
+use pflex_common::{
+    frame_io::FramesError,
+    net::{Endpoint, connect_data},
+};
+use pflex_proto::ids::{DeviceId, Incarnation, Member};
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::links::Links;
+use crate::{
+    admission::ConnectionId,
+    replication::{Event, limits::LEASE_GRANTED},
+    worker::{
+        network::connection_table::{Connections, RemoteEnd},
+        pg::table::PgTable,
+        shared_env::Env,
+    },
+};
+
+/// Interval between probes of a peer that closed its connections. A process that exits cleanly closes its listener
+/// last.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+/// Capacity of the queue that tells the event loop which peers refused a probe.
+const MAX_REFUSED: usize = 64;
+
+/// Peers that closed their connections.
+#[derive(Debug)]
+pub(crate) struct DeadPeerDetector {
+    refusals: mpsc::Sender<Member>,
+    /// Peers being probed; dropping the guard cancels the probe.
+    probes: HashMap<DeviceId, (Member, DropGuard)>,
+    /// Peers that refuse new connections.
+    refused: HashMap<DeviceId, Member>,
+}
+
+impl DeadPeerDetector {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Member>) {
+        let (refusals, receiver) = mpsc::channel(MAX_REFUSED);
+        (Self { refusals, probes: HashMap::new(), refused: HashMap::new() }, receiver)
+    }
+
+    /// Clears any suspicion of a device because it has connected again.
+    pub(crate) fn clear_suspicion(&mut self, member: Member) {
+        self.probes.remove(&member.device);
+        self.refused.remove(&member.device);
+    }
+
+    fn start_probe(&mut self, member: Member, at: Endpoint) {
+        let stop = CancellationToken::new();
+        let found = self.refusals.clone();
+        let trying = stop.clone().run_until_cancelled_owned(async move {
+            // After this timeout the peer's leases have expired anyway.
+            if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at)).await {
+                // The receiver is gone if the device is closing.
+                let _ = found.send(member).await;
+            }
+        });
+        self.probes.insert(member.device, (member, stop.drop_guard()));
+        tokio::task::spawn_local(trying);
+    }
+}
+
+async fn until_refused(at: &Endpoint) {
+    loop {
+        match connect_data(at).await {
+            Err(error) if error.is_refused() => return,
+            Ok(_) | Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns whether a connection ended because the remote end closed it, rather than by a protocol error or a timeout.
+pub(crate) fn is_closed_by_peer(error: &FramesError) -> bool {
+    let FramesError::Io(error) = error else { return matches!(error, FramesError::Truncated) };
+    // A TLS connection that ends without `close_notify`, as a dead process's does, yields `UnexpectedEof`.
+    matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof)
+}
+
+impl DeadPeerDetector {
+    /// Starts probing a peer device that closed connection `id`, because the peer may have died.
+    pub(crate) fn suspect(&mut self, env: &Env, connections: &Connections, id: ConnectionId) {
+        let remote = connections.get(id).map(|connection| connection.remote);
+        let Some(RemoteEnd::Replication(member) | RemoteEnd::Lease(member)) = remote else { return };
+        if self.probes.get(&member.device).is_some_and(|(tried, _)| *tried == member) {
+            return;
+        }
+        let Some(at) = env.map.sds.get(&member.sds).and_then(|sds| sds.data.clone()) else { return };
+        self.start_probe(member, at);
+    }
+
+    pub(crate) fn on_refused(&mut self, env: &Env, links: &Links, pgs: &mut PgTable, member: Member) {
+        let tried = self.probes.remove(&member.device);
+        if tried.is_some_and(|(tried, _)| tried == member) && !links.is_connected(member) {
+            self.refused.insert(member.device, member);
+            self.end_leases_of_dead_peers(env, pgs);
+        }
+    }
+
+    /// Combines the map with this device's own probes to end the leases of dead peers.
+    pub(crate) fn end_leases_of_dead_peers(&self, env: &Env, pgs: &mut PgTable) {
+        let mut news = false;
+        let map = &env.map;
+        for (id, device) in map.devices.iter() {
+            // Earlier incarnations have ended: the device's lock lets only one process at a time open it.
+            news |= pgs.leases_mut().mark_dead(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
+            let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
+            let refused = self.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
+            if proven && refused {
+                tracing::info!(device = %env.own.device, peer = %id, "peer process has terminated; its leases end immediately");
+                news |= pgs.leases_mut().mark_dead(*id, device.incarnation);
+            }
+        }
+        if news {
+            pgs.broadcast(|| Event::Tick { jitter: rand::random() });
+        }
+    }
+}

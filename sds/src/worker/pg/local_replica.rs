@@ -1,0 +1,94 @@
+//! This device's state for one PG: its replication core, and the store changes that the core is waiting for.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use pflex_proto::pg::PgConfig;
+
+use crate::{
+    payload::Payload,
+    replication::{EffectTicket, Pg},
+    store,
+    worker::io::trace_spans::JournalSpans,
+};
+
+/// One placement group's replica on this device.
+#[derive(Debug)]
+pub(crate) struct LocalReplica {
+    pub(crate) core: Pg<Payload>,
+    /// The configuration last passed to the replication core.
+    pub(crate) config: Option<Arc<PgConfig>>,
+    pub(crate) joiners: Vec<pflex_proto::ids::Member>,
+    /// In-flight store changes, each with the replication core's ticket.
+    pub(crate) tickets: VecDeque<(store::Ticket, EffectTicket)>,
+    pub(crate) last_submitted: store::Ticket,
+    pub(crate) durable: store::Ticket,
+    /// The store refused a change. No further changes of this PG are submitted until the core clears the failure (S4).
+    pub(crate) failed: bool,
+    pub(crate) last_core_ticket: EffectTicket,
+    pub(crate) journal: JournalSpans,
+}
+
+impl LocalReplica {
+    pub(crate) fn new(core: Pg<Payload>) -> Self {
+        Self {
+            core,
+            config: None,
+            joiners: Vec::new(),
+            tickets: VecDeque::new(),
+            last_submitted: store::Ticket::default(),
+            durable: store::Ticket::default(),
+            failed: false,
+            last_core_ticket: EffectTicket::default(),
+            journal: JournalSpans::default(),
+        }
+    }
+
+    /// Returns the slot of a child PG split off this one. All of this PG's changes must be durable.
+    pub(crate) fn child(&self, core: Pg<Payload>) -> Self {
+        Self { failed: self.failed, ..Self::new(core) }
+    }
+
+    /// Records that store changes up to `through` are durable. Returns the core's newest durable ticket if it advanced.
+    pub(crate) fn mark_durable(&mut self, through: store::Ticket) -> Option<EffectTicket> {
+        self.durable = self.durable.max(through);
+        let mut reached = None;
+        while let Some((_, core)) = self.tickets.front().filter(|(asked, _)| *asked <= self.durable) {
+            reached = Some(*core);
+            self.tickets.pop_front();
+        }
+        reached
+    }
+
+    /// Marks all in-flight changes as failed. Returns the core's ticket for the first of them.
+    pub(crate) fn fail(&mut self) -> EffectTicket {
+        self.failed = true;
+        let first = self.tickets.front().map_or(EffectTicket(self.last_core_ticket.0 + 1), |(_, core)| *core);
+        self.tickets.clear();
+        first
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::ids::PgId;
+
+    use super::*;
+    use crate::replication;
+
+    #[test]
+    fn a_prefix_that_is_durable_is_reported_once() {
+        let own = pflex_proto::ids::Member {
+            device: Default::default(),
+            sds: Default::default(),
+            incarnation: pflex_proto::ids::Incarnation(1),
+        };
+        let leases = replication::Leases::new(own, replication::Time(0));
+        let mut replica = LocalReplica::new(Pg::new(PgId::default(), own, Default::default(), &leases));
+        replica.tickets.extend([(store::Ticket(5), EffectTicket(1)), (store::Ticket(9), EffectTicket(2))]);
+        assert_eq!(replica.mark_durable(store::Ticket(4)), None);
+        assert_eq!(replica.mark_durable(store::Ticket(8)), Some(EffectTicket(1)));
+        assert_eq!(replica.mark_durable(store::Ticket(8)), None);
+        assert_eq!(replica.fail(), EffectTicket(2));
+        assert_eq!(replica.mark_durable(store::Ticket(20)), None, "what failed is never durable");
+    }
+}

@@ -1,0 +1,464 @@
+//! PG split (S25): when the pool's PG count grows, the store reassigns its chunks before any newer configuration takes
+//! effect.
+//!
+//! One map brings the larger count and the next epoch of every PG. Until the running checkpoint is over and no change
+//! waits for one, the PGs carry on as if the map had arrived later ([`PendingSplit`]). Then the replication cores give up
+//! their roles. Once their changes are durable, the event loop waits for one small commit in which the store splits.
+//! Each child PG inherits its parent's state. Only then are the new configurations applied: the old primary has
+//! stopped, and every chunk is found in the right PG.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use pflex_common::map::PoolInfo;
+use pflex_proto::ids::PgId;
+
+use super::{
+    pg::apply_configs::ConfigStager, recovery::persisted_configs::PersistedConfigs, scrub_scheduler::ScrubScheduler,
+    shared_env::Env,
+};
+use crate::store::{self, PersistedConfig, PoolPgCount, Store};
+
+/// How the map's PG count compares with the store's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PgCountComparison {
+    /// The counts match.
+    Equal,
+    /// The map has more PGs, so the store must split.
+    Split(PoolPgCount),
+    /// The map has fewer PGs: it predates the split, or comes from a restored backup that does (S19).
+    OldMap,
+}
+
+/// Checkpoints to wait for before the PGs pause for a split even though changes are still waiting: the one that is
+/// running, and one that the changes waiting then may need. Each takes a second or more on a slow disk, and replicas on
+/// faster devices wait for this one.
+const MAX_CHECKPOINTS_BEFORE_PAUSE: u64 = 2;
+
+/// A pending PG split.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct PendingSplit {
+    into: PoolPgCount,
+    /// The checkpoint count at which the PGs pause at the latest.
+    deadline_checkpoint: u64,
+    /// The PGs are paused.
+    paused: bool,
+}
+
+impl PendingSplit {
+    /// Returns whether the PGs should pause now.
+    const fn is_due(&self, quiet: bool, rounds: u64) -> bool {
+        quiet || rounds >= self.deadline_checkpoint
+    }
+}
+
+/// The progress of this device's PG split, if one is pending.
+#[derive(Debug, Default)]
+pub(super) struct PgSplit {
+    pending: Option<PendingSplit>,
+}
+
+impl PgSplit {
+    /// Schedules a split for when it will take only one commit. A split that was already `waiting` keeps its progress.
+    pub(super) fn schedule(&mut self, store: &mut Store, into: PoolPgCount, waiting: Option<PendingSplit>) {
+        let deadline_checkpoint = store.stats().checkpoints + MAX_CHECKPOINTS_BEFORE_PAUSE;
+        self.pending =
+            Some(PendingSplit { into, ..waiting.unwrap_or(PendingSplit { into, deadline_checkpoint, paused: false }) });
+        store.set_split_pending(true);
+    }
+
+    /// Cancels the pending split and returns it.
+    pub(super) fn cancel(&mut self, store: &mut Store) -> Option<PendingSplit> {
+        store.set_split_pending(false);
+        self.pending.take()
+    }
+
+    /// Returns whether the PGs are paused for a split, during which no chunk can be scrubbed.
+    pub(super) fn is_paused(&self) -> bool {
+        self.pending.is_some_and(|pending| pending.paused)
+    }
+
+    /// Schedules a further split that directly follows one, while the PGs are still paused.
+    pub(super) fn schedule_paused(&mut self, store: &mut Store, into: PoolPgCount) {
+        let deadline_checkpoint = store.stats().checkpoints;
+        self.schedule(store, into, Some(PendingSplit { into, deadline_checkpoint, paused: true }));
+    }
+
+    pub(super) const fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Returns whether purging and merging may submit changes. They also wait for a split: a PG whose deletion
+    /// completed would receive a post-split configuration too early.
+    pub(super) fn allows_background_work(&self, store: &Store) -> bool {
+        store.stats().waiting_changes == 0 && store.poison().is_none() && self.pending.is_none()
+    }
+
+    /// Returns the next step of a pending split; `None` if there is nothing to do yet. A failed store is split after
+    /// the device is reopened.
+    pub(super) fn next_step(&mut self, store: &Store) -> Option<SplitStep> {
+        let pending = self.pending.filter(|_| store.poison().is_none())?;
+        if pending.paused {
+            return Some(SplitStep::AwaitRest);
+        }
+        if !pending.is_due(store.is_checkpoint_idle(), store.stats().checkpoints) {
+            return None;
+        }
+        self.pending = Some(PendingSplit { paused: true, ..pending });
+        Some(SplitStep::PausePgs)
+    }
+
+    /// Ends the wait of the paused PGs once all their changes are durable. Returns the split to execute.
+    pub(super) fn take_if_at_rest(&mut self, store: &Store) -> Option<PoolPgCount> {
+        self.pending.take_if(|_| store.is_quiesced()).map(|pending| pending.into)
+    }
+}
+
+/// What the event loop does next for a pending split.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SplitStep {
+    PausePgs,
+    /// The PGs are paused, and their changes must become durable.
+    AwaitRest,
+}
+
+/// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
+/// rejoin them.
+pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> PgCountComparison {
+    let said = |pool: &PoolInfo| PoolPgCount { pool: pool.id, pg_count: pool.pg_count };
+    let others = env
+        .map
+        .pools
+        .values()
+        .map(said)
+        .filter(|into| store.pg_count_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
+    let pool = env.map.devices.get(&env.own.device).and_then(|device| device.pool);
+    let Some(pool) = pool.and_then(|pool| env.map.pools.get(&pool)) else { return PgCountComparison::Equal };
+    let into = said(pool);
+    match (store.pg_count_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
+        (Some(known), _) if known.pg_count > into.pg_count => PgCountComparison::OldMap,
+        (_, Some(first)) => PgCountComparison::Split(first),
+        (Some(known), None) if known == into && store.pg_count() == Some(into) => PgCountComparison::Equal,
+        (Some(_) | None, None) => PgCountComparison::Split(into),
+    }
+}
+
+/// A split that is being executed.
+pub(super) struct SplitPlan {
+    into: PoolPgCount,
+    /// The PG count before the split.
+    from: u32,
+    /// PGs that already exist here. They are not children of this split, and keep their own state.
+    existing: BTreeSet<PgId>,
+    child_rows: Vec<(PgId, PersistedConfig)>,
+    begun: Instant,
+    chunks: u64,
+}
+
+impl SplitPlan {
+    pub(super) fn new(env: &Env, store: &Store, configs: &PersistedConfigs, into: PoolPgCount) -> Self {
+        let existing = store.pg_ids().chain(configs.rows().map(|(pg, _)| pg)).collect();
+        // A store without a recorded PG count has the count that the pool was created with.
+        let first = env.map.pools.get(&into.pool).map_or(into.pg_count, |pool| pool.first_pg_count);
+        let from = store.pg_count_of(into.pool).map_or(first, |known| known.pg_count);
+        let child_rows = configs.child_rows(into, from);
+        Self { into, from, existing, child_rows, begun: Instant::now(), chunks: store.stats().chunks }
+    }
+
+    /// Reassigns the store's chunks and persists the children's configuration rows, in one commit.
+    pub(super) async fn split_store(&self, store: &mut Store) -> Result<Vec<store::Durable>, store::Poison> {
+        store.split_pgs(self.into, self.from, &self.child_rows).await
+    }
+
+    /// Gives each child PG its parent's state, after the store has been split.
+    pub(super) fn split_pgs(self, store: &Store, scrub: &mut ScrubScheduler, placement: ConfigStager<'_>) {
+        let Self { into, from, existing, child_rows, begun, chunks } = self;
+        let ConfigStager { env, links, pgs, configs, stale_replicas, .. } = placement;
+        configs.add_persisted_rows(child_rows);
+        let parents = pgs.ids().chain(pgs.recovered_ids()).copied().chain(stale_replicas.pgs());
+        let parents: BTreeSet<PgId> = parents.filter(|pg| pg.pool == into.pool && pg.index.0 < from).collect();
+        for pg in parents {
+            for child in into.children(pg, from).filter(|child| !existing.contains(child)) {
+                pgs.split_off(store, links, pg, child, into);
+                // A partially deleted replica splits into partially deleted children, which have no row. This includes
+                // a parent whose data is all gone but whose replication core has not been told yet.
+                if !configs.has_row(child) && (store.report(child).is_some() || stale_replicas.is_partially_deleted(pg))
+                {
+                    stale_replicas.mark_partially_deleted(child);
+                }
+            }
+            pgs.reload_recovered(store, pg);
+        }
+        scrub.on_pg_split(into, from);
+        if from < into.pg_count {
+            let took_ms = begun.elapsed().as_millis();
+            tracing::info!(device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "PG split finished");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeMap, sync::Arc};
+
+    use bytes::Bytes;
+    use futures::FutureExt as _;
+    use pflex_common::map::ClusterMap;
+    use pflex_proto::{
+        geometry::pg_of,
+        ids::{DeviceId, Member, SdsId, Sequence, VolatilityId, *},
+        pb,
+    };
+
+    use super::*;
+    use crate::{
+        device::{Fault, FaultEffect, FaultyDevice, OpKind},
+        replication::{Body, Event, Message, RoleName, Round},
+        store::{BlockRange, Client, Lane, OrderedWrite, Origin, PersistedConfig, Run, Store, StoreConfig},
+        worker::{event_loop::Worker, testing},
+    };
+
+    const CHUNKS: u64 = 12;
+
+    fn pg(index: u32) -> PgId {
+        PgId { pool: PoolId(1), index: PgIndex(index) }
+    }
+
+    fn chunk(n: u64) -> ChunkId {
+        ChunkId { vtree: VtreeId(5), layer: LayerId(0), index: ChunkIndex(n) }
+    }
+
+    fn write(pg: PgId, chunk: ChunkId, epoch: u64, n: u64) -> OrderedWrite {
+        OrderedWrite {
+            pg,
+            chunk,
+            version: Version { epoch: Epoch(epoch), sequence: Sequence(n) },
+            run: Run::data(BlockRange::WHOLE, Bytes::from(vec![7; BlockRange::WHOLE.bytes()])),
+            origin: Origin { client: Client::default(), operation: OperationId(n), low_water: OperationId(0) },
+            watermark: Sequence(n / 2),
+            volatility: VolatilityId(1),
+            lane: Lane::Client,
+        }
+    }
+
+    /// Returns a disk on which PG 0 is complete, in epoch 3, and PG 1 is partially deleted: it has chunks but no row.
+    async fn disk() -> (Arc<crate::device::MemoryDevice>, Arc<crate::store::MemoryMeta>) {
+        let (device, meta) = testing::disk();
+        let config = StoreConfig::new(testing::CLUSTER, SdsId(1));
+        let (mut store, _) = Store::open(Arc::clone(&device) as Arc<_>, Arc::clone(&meta) as Arc<_>, config).unwrap();
+        for n in 1..=CHUNKS {
+            let pg = pg(pg_of(VtreeId(5), ChunkIndex(n), 2).0);
+            store.apply(write(pg, chunk(n), 3, n)).unwrap();
+        }
+        let known = PersistedConfig {
+            generation: ClusterGeneration(1),
+            epoch: Epoch(3),
+            primary: Some(DeviceId(1)),
+            in_sync: Vec::new(),
+            replicas: vec![DeviceId(1), DeviceId(2)],
+            volatility: VolatilityId(1),
+            served: true,
+        };
+        store.persist_configs(&[(pg(0), known)], Box::new(|result| result.unwrap()));
+        store.close().await.unwrap();
+        (device, meta)
+    }
+
+    /// Returns a map in which all PGs are in sync on devices 1 and 2 in this epoch, with device 1 as primary.
+    fn map(count: u32, epoch: u64, own: Member) -> ClusterMap {
+        let member = |device: u32, incarnation| pb::Member { device_id: device, sds_id: device, incarnation };
+        let group = |index| pb::Pg {
+            id: Some(pg(index).into()),
+            epoch,
+            primary_device_id: 1,
+            in_sync: vec![member(1, own.incarnation.0), member(2, 1)],
+            replica_device_ids: vec![1, 2],
+            volatility: 1,
+            ..Default::default()
+        };
+        let device =
+            |id: u32| pb::Device { id, sds_id: id, uuid: vec![9; 16], pool_id: 1, alive: true, ..Default::default() };
+        ClusterMap::from_full(pb::ClusterMap {
+            cluster_id: vec![1; 16],
+            cluster_generation: 1,
+            revision: epoch,
+            pools: vec![pb::Pool { id: 1, pg_count: count, first_pg_count: 2, copies: 2, ..Default::default() }],
+            devices: vec![device(1), device(2)],
+            pgs: (0..count).map(group).collect(),
+            ..Default::default()
+        })
+        .unwrap()
+    }
+
+    async fn apply_map(worker: &mut Worker, map: ClusterMap) {
+        worker.on_map(Arc::new(map));
+        worker.advance_split().await;
+        // The in-memory disk commits at once.
+        worker.on_configs_persisted(Ok(()));
+        worker.run_cores();
+    }
+
+    #[tokio::test]
+    async fn child_pgs_inherit_their_parents_state_including_a_partial_deletion() {
+        let double = async {
+            let (device, meta) = disk().await;
+            let (config, _reports) = testing::config(device.clone(), &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let own = worker.env.own;
+            apply_map(&mut worker, map(2, 4, own)).await;
+            assert_eq!(
+                worker.store.pg_count(),
+                Some(PoolPgCount { pool: PoolId(1), pg_count: 2 }),
+                "it learned how many there were"
+            );
+            assert!(matches!(worker.pgs[&pg(0)].core.status().role, RoleName::Opening { .. }));
+            // A primary that split earlier sends a message for a PG that is still unknown here.
+            let from = Member { device: DeviceId(2), sds: SdsId(2), incarnation: Incarnation(1) };
+            let early = Message { from, to: own, pg: pg(2), epoch: Epoch(5), body: Body::Collect { round: Round(1) } };
+            worker.pgs.get_or_create(&worker.links, pg(2));
+            worker.pgs.push(pg(2), Event::Message(early));
+            worker.run_cores();
+
+            apply_map(&mut worker, map(8, 5, own)).await;
+            let in_group = |count, index| {
+                (1..=CHUNKS).filter(|n| pg_of(VtreeId(5), ChunkIndex(*n), count).0 == index).collect::<Vec<_>>()
+            };
+            for index in 0..8 {
+                let here = in_group(8, index);
+                let found: BTreeMap<u64, ()> =
+                    worker.store.versions(pg(index), None).iter().map(|entry| (entry.chunk.index.0, ())).collect();
+                assert_eq!(found.into_keys().collect::<Vec<_>>(), here, "group {index}");
+                let is_partially_deleted = index % 2 == 1;
+                assert_eq!(
+                    worker.stale_replicas.is_partially_deleted(pg(index)),
+                    is_partially_deleted,
+                    "group {index}"
+                );
+                assert_eq!(worker.configs.has_row(pg(index)), !is_partially_deleted, "group {index}");
+                if is_partially_deleted {
+                    continue;
+                }
+                let status = worker.pgs[&pg(index)].core.status();
+                assert_eq!(status.epoch, Epoch(5), "group {index}");
+                let whole = in_group(2, 0);
+                assert_eq!(status.last, Sequence(*whole.last().unwrap()), "no sequence is given twice");
+                assert_eq!(status.committed, Sequence(whole.last().unwrap() / 2));
+                let known = worker.store.operations(pg(index));
+                assert_eq!(known.entries.iter().map(|entry| entry.chunk.index.0).collect::<Vec<_>>(), here);
+            }
+            // A pre-split map whose rows are still being persisted at the time of the split reaches no core.
+            worker.on_map(Arc::new(map(8, 7, own)));
+            worker.on_map(Arc::new(map(16, 8, own)));
+            // The store has nothing left of PG 1, and its core does not know that yet.
+            worker.pgs.get_or_create(&worker.links, pg(1));
+            while worker.store.report(pg(1)).is_some() {
+                worker.store.drop_some(pg(1), 100).unwrap();
+                drop(worker.store.durable().await);
+            }
+            worker.advance_split().await;
+            assert_eq!(worker.store.pg_count().unwrap().pg_count, 16);
+            worker.on_configs_persisted(Ok(()));
+            worker.run_cores();
+            assert_eq!(
+                worker.pgs[&pg(0)].core.status().epoch,
+                Epoch(5),
+                "half of a group acts in nothing of the whole's"
+            );
+            worker.on_configs_persisted(Ok(()));
+            worker.run_cores();
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8));
+            assert!(worker.stale_replicas.is_partially_deleted(pg(9)), "half of what is gone is gone");
+            // A map with the PG count from before the split.
+            assert_eq!(worker.env.counters.warning(), None);
+            apply_map(&mut worker, map(4, 9, own)).await;
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8), "nothing of it is followed");
+            let why = worker.env.counters.warning().expect("a beat says why");
+            assert!(why.contains("more placement groups"), "{why}");
+            apply_map(&mut worker, map(16, 10, own)).await;
+            assert_eq!((worker.env.counters.warning(), worker.pgs[&pg(0)].core.status().epoch), (None, Epoch(10)));
+        };
+        tokio::task::LocalSet::new().run_until(double).await;
+    }
+
+    #[tokio::test]
+    async fn a_slow_disk_keeps_serving_until_it_can_split_and_the_loop_stays_responsive() {
+        let double = async {
+            let (device, meta) = disk().await;
+            let device = FaultyDevice::new(device);
+            let delay = |kind| device.inject(Fault { kind, after: 0, within: None, effect: FaultEffect::Delay });
+            let (config, _reports) = testing::config(device.clone(), &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let own = worker.env.own;
+            apply_map(&mut worker, map(2, 4, own)).await;
+            let role = |worker: &Worker| worker.pgs[&pg(0)].core.status().role;
+            let count = |worker: &Worker| worker.store.pg_count().map(|sorting| sorting.pg_count);
+            let change = |worker: &mut Worker, sequence| {
+                let n = (1..=CHUNKS).find(|n| pg_of(VtreeId(5), ChunkIndex(*n), 2).0 == 0).unwrap();
+                // Small enough for the journal.
+                let blocks = BlockRange::new(0, 8).unwrap();
+                let run = Run::data(blocks, Bytes::from(vec![8; blocks.bytes()]));
+                worker.store.apply(OrderedWrite { run, ..write(pg(0), chunk(n), 4, sequence) }).unwrap();
+            };
+            let mut sequence = 100;
+            while worker.store.stats().journal_used_bytes <= worker.store.stats().journal_bytes / 64 {
+                sequence += 1;
+                change(&mut worker, sequence);
+                drop(worker.store.durable().await);
+            }
+            delay(OpKind::Write);
+            worker.store.housekeeping();
+            worker.store.housekeeping();
+            assert!(!worker.store.is_checkpoint_idle(), "a checkpoint runs, and the disk takes its time");
+
+            worker.on_map(Arc::new(map(8, 5, own)));
+            assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
+            assert_eq!(count(&worker), Some(2));
+            assert!(matches!(role(&worker), RoleName::Opening { .. }), "the group goes on");
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(4));
+            // A newer map with the same count neither cancels the split nor takes effect.
+            worker.on_map(Arc::new(map(8, 6, own)));
+
+            delay(OpKind::WriteDurable);
+            change(&mut worker, sequence + 1);
+            device.release();
+            assert!(worker.store.durable().now_or_never().is_none(), "the checkpoint is over, a change is on its way");
+            assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
+            assert_eq!((count(&worker), role(&worker)), (Some(2), RoleName::Outside), "nothing new is taken on");
+            worker.on_tick();
+            worker.run_cores();
+
+            device.release();
+            let durable = worker.store.durable().await;
+            worker.on_durable(durable);
+            worker.advance_split().await;
+            worker.on_configs_persisted(Ok(()));
+            worker.run_cores();
+            assert_eq!((count(&worker), worker.pgs[&pg(0)].core.status().epoch), (Some(8), Epoch(6)));
+        };
+        tokio::task::LocalSet::new().run_until(double).await;
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_is_never_idle_is_still_split() {
+        let double = async {
+            let (device, meta) = disk().await;
+            let (config, _reports) = testing::config(device, &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let own = worker.env.own;
+            apply_map(&mut worker, map(2, 4, own)).await;
+            worker.on_map(Arc::new(map(4, 5, own)));
+            let pending = worker.split.pending.unwrap();
+            assert!(!pending.is_due(false, pending.deadline_checkpoint - 1), "the checkpoint that ran, and one more");
+            assert!(pending.is_due(false, pending.deadline_checkpoint) && pending.is_due(true, 0));
+            worker.on_map(Arc::new(map(8, 6, own)));
+            assert_eq!(
+                worker.split.pending.unwrap().deadline_checkpoint,
+                pending.deadline_checkpoint,
+                "another map does not begin anew"
+            );
+        };
+        tokio::task::LocalSet::new().run_until(double).await;
+    }
+}

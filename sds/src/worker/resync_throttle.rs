@@ -1,0 +1,304 @@
+//! Throttles the resyncs that this device drives as primary: decides which PG may copy its next chunk, and when.
+//!
+//! PGs request permits (`replication::ResyncDemand`) and get them round-robin under the pool's `RebuildPolicy`, which limits
+//! the chunks in flight across all PGs and the bytes per second. The token bucket may go into debt, because a chunk's
+//! cost is known only when it is sent. Under `favor-app-io` the limits apply only while clients have IO on this device.
+//!
+//! Even without a limit, client requests queue behind resync traffic in the disks, the connections and this event loop.
+//! So while clients are active only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client requests are waiting each
+//! loop iteration starts at most one chunk.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    ops::Bound,
+    time::Duration,
+};
+
+use pflex_proto::{
+    geometry::CHUNK_SIZE,
+    ids::PgId,
+    rebuild_policy::{RebuildMode, RebuildPolicy},
+};
+
+use crate::{
+    replication::{ResyncDemand, Time},
+    store::Store,
+};
+
+/// A device counts as idle after this long without a client request.
+const IDLE_AFTER: Duration = Duration::from_millis(500);
+/// The token bucket holds at most this much time's worth of bytes, which bounds the burst after a pause.
+const BURST: Duration = Duration::from_millis(200);
+
+/// Chunks in flight when no limit applies but clients are active. Each is 1 MiB that a request may queue behind on two
+/// disks and a connection. Four keep the pipeline full: one being read, one sent, one written, one synced.
+const MAX_CHUNKS_WITH_CLIENT_IO: u32 = 4;
+
+/// The resync throttle of one device.
+#[derive(Debug, Default)]
+pub(super) struct ResyncThrottle {
+    policy: RebuildPolicy,
+    /// PGs that have a chunk to copy and no permit.
+    waiting: BTreeSet<PgId>,
+    /// The PG that got the last permit.
+    last: PgId,
+    /// The number of chunks in flight, for each PG that has any.
+    syncing: HashMap<PgId, usize>,
+    in_flight: usize,
+    /// The token bucket's balance in bytes; negative when in debt.
+    credit: f64,
+    refilled: Time,
+    /// A client request was executed since the last call of `grant`.
+    had_client_io: bool,
+    last_client_io: Option<Time>,
+    /// Moving average of the bytes sent per chunk.
+    bytes_per_chunk: Option<f64>,
+}
+
+impl ResyncThrottle {
+    pub(super) fn set_policy(&mut self, policy: RebuildPolicy) {
+        if self.policy != policy {
+            tracing::info!(mode = %policy.mode, paused = policy.paused, rate = policy.bytes_per_second, chunks = policy.concurrency, "rebuild policy changed");
+            self.policy = policy;
+            self.credit = 0.0;
+        }
+    }
+
+    /// Returns how many of the device's `of` units are withheld from clients, so that replicas lost elsewhere can be
+    /// rebuilt here.
+    pub(super) fn spare_units(&self, of: u32) -> usize {
+        (u64::from(of) * u64::from(self.policy.spare_percent) / 100) as usize
+    }
+
+    /// Returns how many of the store's units are withheld from clients.
+    pub(super) fn device_spare_units(&self, store: &Store) -> usize {
+        self.spare_units(store.stats().units_total)
+    }
+
+    /// Returns how many units a client write must leave free.
+    pub(super) fn units_withheld_from_clients(&self, store: &Store, may_use_spare: bool) -> usize {
+        let spare = self.device_spare_units(store);
+        if may_use_spare { spare / 2 } else { spare }
+    }
+
+    /// Records that a client read or write was executed.
+    pub(super) fn record_client_io(&mut self) {
+        self.had_client_io = true;
+    }
+
+    /// Records a PG's current demand, replacing its previous one.
+    pub(super) fn set_demand(&mut self, pg: PgId, demand: ResyncDemand) {
+        let before = match demand.syncing {
+            0 => self.syncing.remove(&pg),
+            chunks => self.syncing.insert(pg, chunks),
+        };
+        self.in_flight = self.in_flight + demand.syncing - before.unwrap_or(0);
+        if demand.wants_permit {
+            self.waiting.insert(pg);
+        } else {
+            self.waiting.remove(&pg);
+        }
+    }
+
+    /// Charges the bytes that were sent for one chunk.
+    pub(super) fn record_sent(&mut self, bytes: u64) {
+        self.credit -= bytes as f64;
+        let cost = self.bytes_per_chunk.get_or_insert(bytes as f64);
+        *cost += (bytes as f64 - *cost) / 32.0;
+    }
+
+    /// Estimates the bytes needed to resync `chunks` chunks. Assumes whole chunks until some have been sent.
+    pub(super) fn estimate(&self, chunks: u64) -> u64 {
+        (chunks as f64 * self.bytes_per_chunk.unwrap_or(f64::from(CHUNK_SIZE))) as u64
+    }
+
+    /// Resets the cost estimate while no resync is running, because the next one may be quite different.
+    pub(super) fn reset_estimate(&mut self) {
+        self.bytes_per_chunk = None;
+    }
+
+    /// Returns the PG that gets the next permit, if one is available. Call again after that PG has used it.
+    pub(super) fn grant(&mut self, now: Time) -> Option<PgId> {
+        let busy = self.has_recent_client_io(now);
+        let limited = match self.policy.mode {
+            RebuildMode::Unlimited => false,
+            RebuildMode::Limit => true,
+            RebuildMode::FavorAppIo => busy,
+        };
+        self.refill(now, limited);
+        let most = match (limited, busy) {
+            (true, _) => self.policy.concurrency,
+            (false, true) => MAX_CHUNKS_WITH_CLIENT_IO,
+            (false, false) => RebuildPolicy::MAX_CONCURRENCY,
+        };
+        let spent = limited && self.policy.bytes_per_second > 0 && self.credit < 0.0;
+        if self.policy.paused || spent || self.in_flight >= most as usize {
+            return None;
+        }
+        let after = (Bound::Excluded(self.last), Bound::Unbounded);
+        let next = self.waiting.range(after).next().or_else(|| self.waiting.first()).copied()?;
+        self.waiting.remove(&next);
+        self.last = next;
+        Some(next)
+    }
+
+    /// Returns whether clients have recently had IO on this device.
+    fn has_recent_client_io(&mut self, now: Time) -> bool {
+        if std::mem::take(&mut self.had_client_io) {
+            self.last_client_io = Some(now);
+        }
+        self.last_client_io.is_some_and(|used| now.since(used) < IDLE_AFTER)
+    }
+
+    /// Refills the token bucket. While no rate limit applies, any debt is cleared.
+    fn refill(&mut self, now: Time, limited: bool) {
+        let passed = now.since(self.refilled).as_secs_f64();
+        self.refilled = now;
+        let rate = self.policy.bytes_per_second as f64;
+        let most = rate * BURST.as_secs_f64();
+        let owes = limited && rate > 0.0;
+        self.credit = if owes { (self.credit + rate * passed).min(most) } else { self.credit.clamp(0.0, most) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::ids::{PgIndex, PoolId};
+
+    use super::*;
+    use crate::worker::resync_throttle::ResyncThrottle;
+
+    const CHUNK: u64 = 1 << 20;
+    const WANTS: ResyncDemand = ResyncDemand { syncing: 0, wants_permit: true };
+
+    fn pg(index: u32) -> PgId {
+        PgId { pool: PoolId(1), index: PgIndex(index) }
+    }
+
+    fn ms(ms: u64) -> Time {
+        Time((1_000_000 + ms) * 1_000_000)
+    }
+
+    fn with(mode: RebuildMode, mib_per_second: u64, concurrency: u32) -> ResyncThrottle {
+        let mut resync = ResyncThrottle::default();
+        resync.set_policy(RebuildPolicy {
+            mode,
+            bytes_per_second: mib_per_second << 20,
+            concurrency,
+            ..RebuildPolicy::default()
+        });
+        resync
+    }
+
+    /// Simulates PGs that each copy whole chunks instantly. Returns the number of chunks per PG.
+    fn run(resync: &mut ResyncThrottle, pgs: u32, from: u64, until: u64, used: bool) -> Vec<u32> {
+        let mut copied = vec![0; pgs as usize];
+        (0..pgs).for_each(|index| resync.set_demand(pg(index), WANTS));
+        for at in from..until {
+            if used {
+                resync.record_client_io();
+            }
+            for _ in 0..4 {
+                let Some(next) = resync.grant(ms(at)) else { break };
+                resync.record_sent(CHUNK);
+                copied[next.index.get() as usize] += 1;
+                resync.set_demand(next, WANTS);
+            }
+        }
+        copied
+    }
+
+    #[test]
+    fn the_rate_limit_holds_and_pgs_take_turns() {
+        let mut resync = with(RebuildMode::Limit, 10, 4);
+        let copied = run(&mut resync, 5, 0, 10_000, false);
+        let total: u32 = copied.iter().sum();
+        assert!((98..=104).contains(&total), "10 MiB/s for 10 s: {total}");
+        assert!(copied.iter().max().unwrap() - copied.iter().min().unwrap() <= 1, "{copied:?}");
+        let after_a_pause: u32 = run(&mut resync, 5, 60_000, 60_100, false).iter().sum();
+        assert!(after_a_pause <= 5, "what was not used is not saved up: {after_a_pause}");
+    }
+
+    #[test]
+    fn favor_app_io_limits_resync_only_during_client_io() {
+        let mut resync = with(RebuildMode::FavorAppIo, 10, 1);
+        let quiet: u32 = run(&mut resync, 3, 0, 1_000, false).iter().sum();
+        assert_eq!(quiet, 4_000, "all there is");
+        let busy: u32 = run(&mut resync, 3, 1_000, 3_000, true).iter().sum();
+        assert!((18..=24).contains(&busy), "{busy}");
+        let still: u32 = run(&mut resync, 3, 3_000, 3_400, false).iter().sum();
+        assert!(still <= 6, "they may come back: {still}");
+        let quiet: u32 = run(&mut resync, 3, 3_600, 3_700, false).iter().sum();
+        assert_eq!(quiet, 400);
+        let mut resync = with(RebuildMode::Unlimited, 10, 1);
+        assert_eq!(run(&mut resync, 3, 0, 100, true).iter().sum::<u32>(), 400);
+    }
+
+    #[test]
+    fn chunks_in_flight_never_exceed_the_concurrency_limit() {
+        let mut resync = with(RebuildMode::Limit, 0, 2);
+        (0..4).for_each(|index| resync.set_demand(pg(index), WANTS));
+        let mut granted = Vec::new();
+        while let Some(next) = resync.grant(ms(0)) {
+            resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: true });
+            granted.push(next);
+        }
+        assert_eq!(granted.len(), 2);
+        resync.set_demand(granted[0], ResyncDemand::default());
+        assert!(resync.grant(ms(1)).is_some(), "its place is free");
+        let mut paused = with(RebuildMode::Unlimited, 0, 2);
+        paused.set_policy(RebuildPolicy { paused: true, ..RebuildPolicy::default() });
+        paused.set_demand(pg(1), WANTS);
+        assert_eq!(paused.grant(ms(0)), None);
+        paused.set_policy(RebuildPolicy::default());
+        assert_eq!(paused.grant(ms(0)), Some(pg(1)));
+        assert_eq!(paused.grant(ms(0)), None, "nobody waits");
+    }
+
+    #[test]
+    fn an_unlimited_resync_keeps_few_chunks_in_flight_during_client_io() {
+        let mut resync = with(RebuildMode::Unlimited, 0, 1);
+        (0..100).for_each(|index| resync.set_demand(pg(index), WANTS));
+        let mut grant = |at, used| {
+            let mut granted = 0;
+            if used {
+                resync.record_client_io();
+            }
+            while let Some(next) = resync.grant(ms(at)) {
+                resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: false });
+                granted += 1;
+            }
+            granted
+        };
+        assert_eq!(grant(0, true), MAX_CHUNKS_WITH_CLIENT_IO);
+        assert_eq!(grant(499, false), 0, "they may come back");
+        assert_eq!(grant(500, false), RebuildPolicy::MAX_CONCURRENCY - MAX_CHUNKS_WITH_CLIENT_IO, "all there is");
+        (0..100).for_each(|index| resync.set_demand(pg(index), ResyncDemand { syncing: 0, wants_permit: true }));
+        resync.record_client_io();
+        assert_eq!(
+            std::iter::from_fn(|| resync.grant(ms(600))).count(),
+            100,
+            "they are not slowed down, only kept few"
+        );
+    }
+
+    #[test]
+    fn no_debt_accumulates_without_a_rate_limit() {
+        let mut resync = with(RebuildMode::Limit, 0, 1);
+        assert_eq!(run(&mut resync, 2, 0, 1_000, true).iter().sum::<u32>(), 4_000);
+        let limit = RebuildPolicy { mode: RebuildMode::Limit, bytes_per_second: 10 << 20, ..RebuildPolicy::default() };
+        resync.set_policy(limit);
+        let copied: u32 = run(&mut resync, 2, 1_000, 2_000, true).iter().sum();
+        assert!((9..=13).contains(&copied), "{copied}");
+    }
+
+    #[test]
+    fn remaining_bytes_are_estimated_from_the_average_chunk() {
+        let mut resync = ResyncThrottle::default();
+        assert_eq!(resync.estimate(3), 3 * CHUNK);
+        (0..500).for_each(|_| resync.record_sent(4096));
+        assert_eq!(resync.estimate(100) / 4096, 100);
+        resync.reset_estimate();
+        assert_eq!(resync.estimate(1), CHUNK);
+    }
+}

@@ -1,0 +1,391 @@
+//! Schedules the scrub of the PGs whose primary is this device: which chunk is checked next, and when.
+//!
+//! The MDM orders passes. A pass checks every chunk once, one chunk at a time across all PGs. It is rate-limited, and
+//! slows down while clients keep the device busy or a resync is running, but never stops. Progress is kept in memory
+//! only, so a PG whose primary changes is scrubbed again. The replication core does the comparing and repairing
+//! (`replication::scrub`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::atomic::Ordering,
+    time::Duration,
+};
+
+use pflex_proto::{
+    geometry::CHUNK_SIZE,
+    ids::{ChunkId, PgId},
+};
+
+use super::{pg::table::PgTable, pg_split::PgSplit, shared_env::Env};
+use crate::{
+    replication::{Event, ScrubOutcome, Time},
+    store::{PoolPgCount, Store, parent_pg},
+};
+
+/// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
+/// Delay before retrying a chunk that is being written.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum retries of a chunk before it is left to the next pass. A chunk that is written constantly is read by its
+/// clients anyway.
+const MAX_TRIES: u32 = 20;
+/// Timeout for one chunk. The replication core always answers sooner, but a lost answer must not stall the scrub.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of chunks queued for a retry.
+const MAX_QUEUED_RETRIES: usize = 256;
+/// A device counts as busy if it completed more client requests than this in one tick (50 ms).
+const BUSY_IOS: u64 = 10;
+/// A busy device still scrubs one chunk per this interval.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between rechecks of unreadable chunks.
+const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Bytes per second for rechecks while no pass is running.
+const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
+/// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
+const MAX_UNREADABLE: usize = 4096;
+
+/// The MDM's order for this device's part in a scrub of its pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ScrubOrder {
+    /// The pass number, which only increases.
+    pub(crate) pass: u64,
+    /// The rate limit per device; 0 means unlimited.
+    pub(crate) bytes_per_second: u64,
+}
+
+/// A request to the replication core to check one chunk.
+#[derive(Clone, Copy, Debug)]
+struct ChunkCheck {
+    pg: PgId,
+    chunk: ChunkId,
+    tries: u32,
+    confirmed: bool,
+    since: Time,
+}
+
+/// The scrub progress of one device.
+#[derive(Debug, Default)]
+pub(super) struct ScrubScheduler {
+    order: Option<ScrubOrder>,
+    done: BTreeSet<PgId>,
+    /// The PG being scrubbed and its remaining chunks.
+    current: Option<(PgId, VecDeque<ChunkId>)>,
+    in_flight: Option<ChunkCheck>,
+    /// Chunks to retry, each with the earliest time.
+    retries: VecDeque<(ChunkCheck, Time)>,
+    next_at: Time,
+    last_at: Time,
+    completed: u64,
+    busy: bool,
+    checked: u64,
+    bad_blocks: u64,
+    mismatches: u64,
+    unreadable: BTreeMap<ChunkId, PgId>,
+    last_recheck_at: Time,
+    last_rechecked: Option<ChunkId>,
+}
+
+impl ScrubScheduler {
+    /// Records that a block of this chunk is unreadable on every replica.
+    pub(super) fn mark_unreadable(&mut self, pg: PgId, chunk: ChunkId) {
+        if self.unreadable.len() < MAX_UNREADABLE {
+            self.unreadable.insert(chunk, pg);
+        }
+    }
+
+    /// Clears a chunk's unreadable mark, for example after a repair.
+    pub(super) fn mark_readable(&mut self, chunk: ChunkId) {
+        self.unreadable.remove(&chunk);
+    }
+
+    /// Periodically queues one unreadable chunk for a recheck: it may have been rewritten, or another replica may be
+    /// back.
+    fn queue_recheck(&mut self, now: Time) {
+        if now.since(self.last_recheck_at) < UNREADABLE_RECHECK_INTERVAL {
+            return;
+        }
+        self.last_recheck_at = now;
+        let after = self.last_rechecked.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        let next = self.unreadable.range((after, std::ops::Bound::Unbounded)).next();
+        let next = next.or_else(|| self.unreadable.first_key_value()).map(|(chunk, pg)| (*chunk, *pg));
+        if let Some((chunk, pg)) = next.filter(|_| self.retries.is_empty()) {
+            self.last_rechecked = Some(chunk);
+            self.retries.push_back((ChunkCheck { pg, chunk, tries: 0, confirmed: false, since: now }, now));
+        }
+    }
+
+    /// Applies an order. A new pass number resets the progress; the rate may change within a pass.
+    pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
+        if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
+            let unreadable = std::mem::take(&mut self.unreadable);
+            *self = Self { unreadable, in_flight: self.in_flight, completed: self.completed, ..Self::default() };
+        }
+        self.order = order;
+    }
+
+    /// Adjusts the progress after a PG split. Children of a finished PG are finished; the current PG keeps only its own
+    /// chunks.
+    pub(super) fn on_pg_split(&mut self, into: PoolPgCount, from: u32) {
+        let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.children(*pg, from)).collect();
+        self.done.extend(done);
+        self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
+        self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
+        if let Some((pg, left)) = &mut self.current {
+            left.retain(|chunk| into.pg_of(*pg, *chunk) == *pg);
+        }
+    }
+
+    fn remaining_chunks(&self) -> usize {
+        self.current.as_ref().map_or(0, |(_, left)| left.len())
+            + self.retries.len()
+            + usize::from(self.in_flight.is_some())
+    }
+
+    /// Returns a chunk whose retry is due, or else the next chunk of the current PG.
+    fn next_check(&mut self, now: Time) -> Option<ChunkCheck> {
+        if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
+            return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
+        }
+        let (pg, left) = self.current.as_mut()?;
+        let chunk = left.pop_front()?;
+        Some(ChunkCheck { pg: *pg, chunk, tries: 0, confirmed: false, since: now })
+    }
+
+    fn queue_retry(&mut self, check: ChunkCheck, at: Time) {
+        if check.tries < MAX_TRIES && self.retries.len() < MAX_QUEUED_RETRIES {
+            self.retries.push_back((check, at));
+        }
+    }
+
+    /// Starts checking the next chunk if one is due. Runs every tick.
+    pub(super) fn tick(&mut self, env: &Env, store: &Store, pgs: &mut PgTable, split: &PgSplit) {
+        let now = env.time();
+        self.sample_load(env);
+        if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
+            self.in_flight = None;
+        }
+        self.queue_recheck(now);
+        let rate = self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second);
+        if self.in_flight.is_none()
+            && now >= self.next_at
+            && !((self.busy || is_resyncing(env)) && now.since(self.last_at) < BUSY_INTERVAL)
+            && store.poison().is_none()
+            && !split.is_paused()
+        {
+            if self.order.is_some() {
+                self.choose_pg(env, store, pgs);
+            }
+            // Skip the recheck of a suspected mismatch if the volume has been deleted.
+            let picked = self.next_check(now);
+            if let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) {
+                (self.in_flight, self.last_at) = (Some(check), now);
+                let cost = if store.has_unit(check.chunk) { u64::from(CHUNK_SIZE) } else { 4096 };
+                let nanos = (cost * 1_000_000_000).checked_div(rate).unwrap_or(0);
+                self.next_at = now.plus(Duration::from_nanos(nanos));
+                let ChunkCheck { pg, chunk, confirmed, .. } = check;
+                pgs.push(pg, Event::Scrub { chunk, confirmed });
+            }
+        }
+        self.publish(env, store);
+    }
+
+    /// Records whether clients kept the device busy since the last tick.
+    fn sample_load(&mut self, env: &Env) {
+        let completed = env.counters.completed.load(Ordering::Relaxed);
+        self.busy = completed.saturating_sub(self.completed) > BUSY_IOS;
+        self.completed = completed;
+    }
+
+    /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
+    /// scrubs all of it, and this device starts over if the role returns.
+    fn choose_pg(&mut self, env: &Env, store: &Store, pgs: &PgTable) {
+        if let Some(pg) = self.current.as_ref().map(|(pg, _)| *pg).filter(|pg| !is_primary(env, *pg)) {
+            self.current = None;
+            self.retries.retain(|(check, _)| check.pg != pg);
+        }
+        if self.current.as_ref().is_some_and(|(_, left)| !left.is_empty()) || !self.retries.is_empty() {
+            return;
+        }
+        if let Some((pg, _)) = self.current.take() {
+            self.done.insert(pg);
+        }
+        let leads = |(pg, replica): (&PgId, &super::pg::local_replica::LocalReplica)| {
+            (replica.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
+        };
+        if let Some(pg) = pgs.iter().filter_map(leads).min() {
+            let chunks = store.versions(pg, None);
+            self.current = Some((pg, chunks.into_iter().map(|entry| entry.chunk).collect()));
+        }
+    }
+
+    pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
+        let Some(check) = self.in_flight.take_if(|check| (check.pg, check.chunk) == (pg, chunk)) else { return };
+        let now = env.time();
+        let again = ChunkCheck { tries: check.tries + 1, ..check };
+        // The chunk was purged with its volume meanwhile.
+        if store.chunk(chunk).is_none() {
+            self.mark_readable(chunk);
+            return;
+        }
+        match outcome {
+            ScrubOutcome::Busy => self.queue_retry(again, now.plus(RETRY_DELAY)),
+            ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
+            ScrubOutcome::Suspect => {
+                tracing::warn!(%pg, device = %env.own.device, %chunk, "scrub found a possible mismatch between replicas; will compare them again");
+                self.queue_retry(ChunkCheck { confirmed: true, ..again }, now.plus(RECHECK_DELAY));
+            }
+            // The PG's new primary scrubs the chunk.
+            ScrubOutcome::Interrupted if !is_primary(env, pg) => {}
+            ScrubOutcome::Interrupted => self.queue_retry(again, now.plus(RECHECK_DELAY)),
+            ScrubOutcome::Checked(found) => {
+                self.checked += 1;
+                if found.bad_on_primary == 0 {
+                    self.unreadable.remove(&chunk);
+                }
+                let bad = found.bad_on_primary + found.bad_on_secondaries;
+                self.bad_blocks += bad as u64;
+                self.mismatches += found.differing as u64;
+                if bad > 0 {
+                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary, bad_elsewhere = found.bad_on_secondaries, "scrub found unreadable blocks");
+                    env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
+                }
+                if found.differing > 0 {
+                    tracing::error!(%pg, device = %env.own.device, %chunk, copies = found.differing, "critical: scrub found replicas with different data for the same version; overwrote them \
+                         with the primary's data");
+                    env.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
+                }
+            }
+        }
+    }
+
+    /// Publishes the scrub counters. Also called for each new map, before its revision is confirmed.
+    pub(super) fn publish(&mut self, env: &Env, store: &Store) {
+        // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
+        // changes nothing, nor does the core's lack of a role during a PG split.
+        let Env { map, own, .. } = env;
+        let is_primary = |config: &std::sync::Arc<pflex_proto::pg::PgConfig>| config.primary == Some(own.device);
+        self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(is_primary));
+        let pass = self.order.map_or(0, |order| order.pass);
+        // Until the store has been split as the map says, look up the parent PG.
+        let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
+        // Use the map, not the cores' roles: a heartbeat's scrub status refers to the map revision that it confirms.
+        let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg::PgConfig>)| {
+            config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
+        };
+        let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
+        let counters = &env.counters;
+        counters.unreadable_chunks.store(self.unreadable.len() as u64, Ordering::Relaxed);
+        counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
+        counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);
+        counters.scrubbed_chunks.store(self.checked, Ordering::Relaxed);
+        counters.scrub_left_chunks.store(self.remaining_chunks() as u64, Ordering::Relaxed);
+        counters.scrub_done.store(done, Ordering::Relaxed);
+        counters.scrub_pass.store(pass, Ordering::Release);
+    }
+}
+
+/// Returns whether a resync from or to this device is running. A resync may never finish (paused policy, unreadable
+/// chunk), so it only slows a scrub and does not stop it.
+fn is_resyncing(env: &Env) -> bool {
+    env.counters.pgs_joining.load(Ordering::Relaxed) > 0 || env.counters.resync_left_bytes.load(Ordering::Relaxed) > 0
+}
+
+/// Returns whether this device is the PG's primary and so must scrub it, now or once the epoch is open. Uses the
+/// map, because replication cores have no role during a PG split.
+fn is_primary(env: &Env, pg: PgId) -> bool {
+    env.map.pgs.get(&pg).is_some_and(|config| config.primary == Some(env.own.device))
+}
+
+/// Returns whether any volume still uses the chunk's tree. Replicas purge a deleted tree at their own pace, so
+/// differences between them are expected and harmless.
+fn is_in_use(env: &Env, chunk: ChunkId) -> bool {
+    env.map.volumes.values().any(|volume| volume.vtree == chunk.vtree)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pflex_proto::ids::{ChunkIndex, Epoch, Sequence, Version};
+
+    use super::*;
+    use crate::{
+        payload::Payload,
+        replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, Sums, WriteKind},
+        store::Geometry,
+        worker::{event_loop::Worker, scrub_scheduler::ScrubScheduler, testing},
+    };
+
+    fn chunk(n: u64) -> ChunkId {
+        ChunkId { index: ChunkIndex(n), ..ChunkId::default() }
+    }
+
+    #[test]
+    fn a_pass_checks_each_chunk_once_and_retries_those_being_written() {
+        let mut scrub = ScrubScheduler::default();
+        let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
+        scrub.set_order(Some(order));
+        scrub.current = Some((PgId::default(), [chunk(1), chunk(2)].into()));
+        let first = scrub.next_check(Time(0)).unwrap();
+        assert_eq!((first.chunk, first.confirmed), (chunk(1), false));
+        scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));
+        assert_eq!(scrub.next_check(Time(1)).unwrap().chunk, chunk(2), "the others go on");
+        assert_eq!((scrub.next_check(Time(99)).map(|asked| asked.chunk), scrub.remaining_chunks()), (None, 1));
+        let again = scrub.next_check(Time(100)).unwrap();
+        assert_eq!((again.chunk, again.confirmed), (chunk(1), true));
+        scrub.queue_retry(ChunkCheck { tries: MAX_TRIES, ..again }, Time(200));
+        assert_eq!(scrub.remaining_chunks(), 0, "not for ever");
+        scrub.done.insert(PgId::default());
+        scrub.set_order(Some(ScrubOrder { bytes_per_second: 5, ..order }));
+        assert!(!scrub.done.is_empty(), "another rate is no other pass");
+        scrub.set_order(Some(ScrubOrder { pass: 2, ..order }));
+        assert!(scrub.done.is_empty());
+    }
+
+    /// Uses one fully written chunk whose block 5 is corrupt on disk.
+    #[tokio::test]
+    async fn every_block_is_read_and_corrupt_ones_are_reported() {
+        let verify = async {
+            let (device, meta) = testing::disk();
+            let (config, _reports) = testing::config(device.clone(), &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let (sender, mut fetched) = tokio::sync::mpsc::unbounded_channel();
+            worker.read_completions = sender;
+            let (pg, round, version) = (PgId::default(), Round(3), Version { epoch: Epoch(1), sequence: Sequence(1) });
+            worker.pgs.get_or_create(&worker.links, pg);
+            let write = replication::OrderedWrite {
+                version,
+                chunk: chunk(0),
+                layer: Default::default(),
+                extent: Extent::CHUNK,
+                kind: WriteKind::Data(Payload::computed(vec![7; CHUNK_SIZE as usize].into())),
+                reservation: None,
+                client: replication::ClientKey { sdc: Default::default(), volume: Default::default() },
+                operation: Default::default(),
+                low_water: Default::default(),
+                trace: None,
+            };
+            let ticket = EffectTicket(1);
+            worker.execute(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
+            let durable = worker.store.durable().await;
+            worker.on_durable(durable);
+            for bad in [&[][..], &[LayerBlock::in_base_layer(5)]] {
+                worker.pgs.events_mut().clear();
+                worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None });
+                while worker.pgs.events().is_empty() {
+                    let fetched = fetched.recv().await.unwrap();
+                    worker.disk_reader().on_completion(fetched);
+                }
+                let (_, Event::Verified { verified, .. }) = &worker.pgs.events()[0] else {
+                    panic!("{:?}", worker.pgs.events())
+                };
+                assert_eq!((verified.version, verified.bad.as_slice()), (Some(version), bad));
+                assert!(matches!(&verified.sums, Sums::Plain(sums) if sums.len() == 256));
+                let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
+                (0..16).for_each(|unit| device.corrupt(geometry.unit_offset(unit) + 5 * 4096 + 17));
+            }
+        };
+        tokio::task::LocalSet::new().run_until(verify).await;
+    }
+}

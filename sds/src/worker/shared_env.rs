@@ -1,0 +1,50 @@
+//! What every part of a data thread may read: the device's identity, the newest map, the clocks and the outputs.
+
+use std::sync::Arc;
+
+use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
+    map::ClusterMap,
+};
+use pflex_proto::ids::{ClusterId, DeviceId, Member};
+use tokio::sync::mpsc;
+
+use super::{commands_and_reports::Report, device_handle::DeviceCounters};
+use crate::{
+    admission::{AuthContext, LeaderTime},
+    replication::Time,
+};
+
+/// The environment of a data thread. Only the event loop changes it; the components get a shared reference.
+pub(super) struct Env {
+    pub(super) cluster: ClusterId,
+    pub(super) own: Member,
+    /// The newest map received, which may not be in force yet.
+    pub(super) map: Arc<ClusterMap>,
+    pub(super) log_time: LogTimeFollower,
+    pub(super) counters: Arc<DeviceCounters>,
+    pub(super) reports: mpsc::Sender<Report>,
+    /// Replaces the clock in the simulator.
+    #[cfg(test)]
+    pub(super) simulated_time: Option<Time>,
+}
+
+impl Env {
+    pub(super) fn time(&self) -> Time {
+        #[cfg(test)]
+        if let Some(now) = self.simulated_time {
+            return now;
+        }
+        Time(u64::try_from(MonotonicTime::now().since_boot().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn auth_context(&self) -> AuthContext<'_> {
+        AuthContext { map: &self.map, leader_time: LeaderTime::latest(&self.log_time, MonotonicTime::now()) }
+    }
+
+    /// Returns a device's SDS and incarnation according to the map.
+    pub(super) fn member_of(&self, device: DeviceId) -> Option<Member> {
+        let info = self.map.devices.get(&device)?;
+        Some(Member { device, sds: info.sds, incarnation: info.incarnation })
+    }
+}

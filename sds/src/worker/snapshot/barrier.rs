@@ -1,0 +1,140 @@
+//! This device's part in snapshot barriers: it acknowledges the MDM leader's orders to close and open gates,
+//! and reports when the closed layers are durable on every in-sync replica (L7).
+//!
+//! Orders may be duplicated, late, or from a deposed leader. Each names its barrier attempt, and is ignored unless that
+//! attempt is running in the map in force.
+
+use std::collections::BTreeMap;
+
+use pflex_common::map::VolumeInfo;
+use pflex_proto::{
+    geometry::{BLOCK_SIZE, CHUNK_SIZE, locate},
+    ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence, VolumeId},
+    pb::{CutAnswer, CutOrder, CutStep, DataAnswer, DataQuery, LayersReport, layers_report::Report},
+    tree::Tree,
+};
+use tokio::sync::mpsc;
+
+use super::head_layers::{BarrierAttempt, HeadLayers};
+use crate::{
+    store::Store,
+    worker::{pg::table::PgTable, shared_env::Env},
+};
+
+/// The barrier attempts whose gate has closed here and that are still running according to the map.
+#[derive(Debug, Default)]
+pub(crate) struct Barriers {
+    closed: BTreeMap<BarrierAttempt, ClosedAttempt>,
+}
+
+/// A barrier attempt whose gate has closed here.
+#[derive(Debug)]
+struct ClosedAttempt {
+    /// The PGs with their primary here that have not settled yet, each with its last ordered sequence when the gate
+    /// closed.
+    unsettled: Vec<(PgId, Sequence)>,
+    /// The channel on which to notify the MDM leader once all PGs have settled.
+    leader: Option<mpsc::Sender<LayersReport>>,
+}
+
+impl Barriers {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.closed.is_empty()
+    }
+
+    /// Drops the attempts that are no longer running in the map in force.
+    pub(crate) fn retain_running(&mut self, heads: &HeadLayers) {
+        self.closed.retain(|attempt, _| heads.has_closed(*attempt));
+    }
+
+    /// Records the last ordered sequence of each PG, after the gate has closed and unordered writes were recalled.
+    pub(crate) fn record_close(&mut self, env: &Env, heads: &HeadLayers, pgs: &PgTable, attempt: BarrierAttempt) {
+        let last = |pg| pgs.get(&pg).map(|replica| replica.core.status().last).unwrap_or_default();
+        let unsettled = heads.primary_pgs(env.own.device).map(|pg| (pg, last(pg))).collect();
+        self.closed.insert(attempt, ClosedAttempt { unsettled, leader: None });
+    }
+
+    /// Answers an executed order if its attempt has closed the gate here. Returns whether the gate has opened.
+    pub(crate) fn acknowledge(
+        &mut self,
+        env: &Env,
+        order: &CutOrder,
+        unbroken: bool,
+        leader: mpsc::Sender<LayersReport>,
+    ) -> bool {
+        let attempt = BarrierAttempt { barrier: order.cut_id, number: order.attempt };
+        let Some(closing) = self.closed.get_mut(&attempt) else { return false };
+        send_answer(&leader, CutAnswer { unbroken, ..barrier_answer(env, attempt, order.step()) });
+        let has_opened = order.step() == CutStep::Open;
+        if has_opened {
+            closing.leader = Some(leader);
+        }
+        has_opened
+    }
+
+    /// Reports the attempts whose closed layers are durable on every in-sync replica.
+    pub(crate) fn report_settled(&mut self, env: &Env, store: &Store, heads: &HeadLayers, pgs: &PgTable) {
+        let mut settled = Vec::new();
+        for (attempt, closing) in &mut self.closed {
+            // A PG that is still reconciling may yet adopt or undo writes of the previous primary (S1).
+            closing.unsettled.retain(|(pg, last)| {
+                !pgs.get(pg)
+                    .is_some_and(|replica| replica.core.is_serving() && replica.core.status().committed >= *last)
+            });
+            if closing.unsettled.is_empty() {
+                settled.extend(closing.leader.take().map(|leader| (*attempt, leader)));
+            }
+        }
+        for (attempt, leader) in settled {
+            let data_at_byte =
+                heads.volumes_of(attempt).find_map(|volume| data_blocking_shrink(env, store, heads, volume));
+            send_answer(&leader, CutAnswer { data_at_byte, ..barrier_answer(env, attempt, CutStep::Settle) });
+        }
+    }
+}
+
+/// For a shrink that must not discard data, returns the first data byte past the new size in this primary's PGs
+/// (S16).
+fn data_blocking_shrink(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo) -> Option<u64> {
+    first_data(env, store, heads, volume, volume.layers.barrier.filter(|cut| cut.must_be_empty)?.hold_from_byte?)
+}
+
+pub(crate) fn answer_data_query(
+    env: &Env,
+    store: &Store,
+    heads: &HeadLayers,
+    query: DataQuery,
+    leader: &mpsc::Sender<LayersReport>,
+) {
+    let DataQuery { id, device_id, volume_id, from_byte } = query;
+    let volume = heads.map().volumes.get(&VolumeId(volume_id));
+    let data_at_byte = volume.and_then(|volume| first_data(env, store, heads, volume, from_byte));
+    // If the answer is lost, the leader's query times out.
+    drop(leader.try_send(LayersReport { report: Some(Report::Data(DataAnswer { id, device_id, data_at_byte })) }));
+}
+
+/// Returns the first byte of data at or after `from`, in the PGs whose primary is here.
+fn first_data(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo, from: u64) -> Option<u64> {
+    let map = heads.map();
+    let head = volume.layers.head;
+    // The map has no tree for a volume that has only ever had one layer.
+    let view = map.trees.get(&volume.vtree).map_or_else(|| Tree::new().view(head), |tree| tree.layers.view(head));
+    let (index, offset) = locate(ByteOffset(from));
+    let is_primary = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.primary == Some(env.own.device));
+    let tail = store.stacks_of_tree(ChunkId { vtree: volume.vtree, layer: LayerId(0), index });
+    tail.filter(|stack| is_primary(&stack.pg)).find_map(|stack| {
+        let first = if stack.id.index == index { (offset / BLOCK_SIZE) as u16 } else { 0 };
+        let block = stack.first_data(&view, first)?;
+        Some(stack.id.index.0 * u64::from(CHUNK_SIZE) + u64::from(block) * u64::from(BLOCK_SIZE))
+    })
+}
+
+fn barrier_answer(env: &Env, attempt: BarrierAttempt, step: CutStep) -> CutAnswer {
+    let device = Some(env.own.into());
+    CutAnswer { cut_id: attempt.barrier, attempt: attempt.number, step: step.into(), device, ..CutAnswer::default() }
+}
+
+fn send_answer(leader: &mpsc::Sender<LayersReport>, answer: CutAnswer) {
+    // A lost answer fails the attempt, and the MDM leader starts another.
+    drop(leader.try_send(LayersReport { report: Some(Report::Cut(answer)) }));
+}

@@ -1,0 +1,162 @@
+//! Reclaims the space of deleted snapshots: merges layers that count as one, and compacts packed units (L11).
+//!
+//! New trees pass three steps before they are used for merging:
+//! 1. The trees are put in force here, and all requests that were assigned a head layer earlier are answered.
+//! 2. This device reports the trees' revision, and the MDM leader distributes the reports of all devices.
+//! 3. Every device that serves the pool *in the map in force here* has reported at least that revision. A primary that
+//!    this map has deposed is not waited for, because the local replication cores reject its messages.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use pflex_common::map::ClusterMap;
+use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, VtreeId};
+
+use super::head_layers::HeadLayers;
+use crate::{
+    replication::RequestId,
+    store::Store,
+    worker::{
+        io::submit_and_reply::Requests, pg::table::PgTable, pg_split::PgSplit, resync_throttle::ResyncThrottle,
+        shared_env::Env,
+    },
+};
+
+/// Approximate number of chunk stacks merged per tick. Each costs one small journal record, as in a purge.
+const MERGED_PER_TICK: usize = 64;
+/// Chunk stacks scanned per tick for merging or compaction: 1 TiB a minute.
+const SCANNED_PER_TICK: usize = 1024;
+
+/// The state of background merging and compaction.
+#[derive(Debug, Default)]
+pub(crate) struct LayerMerger {
+    /// Trees have changed since the last map entered step 1.
+    has_new_trees: bool,
+    /// Step 1: the map revision, and the request id up to which requests must drain.
+    draining: Option<(Revision, RequestId)>,
+    /// Step 2: the revision that each device has reported, by device id.
+    reported: Arc<HashMap<u32, u64>>,
+    /// Step 3: a map and the revision of its newest tree. The candidate is not replaced until it passes, so that a
+    /// stream of changes cannot starve merging.
+    candidate: Option<(Arc<ClusterMap>, Revision)>,
+    /// The map whose trees have passed all three steps.
+    agreed: Arc<ClusterMap>,
+    /// The trees to merge in the next scan (`due`) and in the current one (`scanning`).
+    due: BTreeSet<VtreeId>,
+    scanning: BTreeSet<VtreeId>,
+    merged_to: Option<ChunkId>,
+    compacted_to: Option<ChunkId>,
+}
+
+impl LayerMerger {
+    pub(crate) const fn trees_changed(&mut self) {
+        self.has_new_trees = true;
+    }
+
+    pub(crate) fn set_reported_revisions(&mut self, reported: Arc<HashMap<u32, u64>>) {
+        self.reported = reported;
+    }
+
+    /// Schedules another scan of a tree in which usage accounting found unmerged chunk stacks (busy last time, or
+    /// written since).
+    pub(crate) fn schedule_rescan(&mut self, tree: VtreeId) {
+        self.due.insert(tree);
+    }
+
+    /// Advances merging and compaction. Runs every tick.
+    pub(crate) fn tick(&mut self, store: &mut Store, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
+        if !split.allows_background_work(store) {
+            return;
+        }
+        if self.scanning.is_empty() {
+            self.scanning = std::mem::take(&mut self.due);
+        }
+        let enough = store.stats().pending_changes + MERGED_PER_TICK as u64;
+        for _ in 0..SCANNED_PER_TICK / MERGED_PER_TICK {
+            if self.scanning.is_empty() || store.stats().pending_changes >= enough {
+                break;
+            }
+            self.merged_to = self.merge_after(store, pgs, self.merged_to, MERGED_PER_TICK, None);
+            if self.merged_to.is_none() {
+                self.scanning.clear();
+            }
+        }
+        if self.compacted_to.is_some() {
+            self.compact(store, resync, split);
+        }
+    }
+
+    /// Continues compaction, or starts it if free whole units are scarce.
+    pub(crate) fn compact(&mut self, store: &mut Store, resync: &ResyncThrottle, split: &PgSplit) {
+        store.set_spare_units(resync.device_spare_units(store));
+        if split.allows_background_work(store) && store.stats().layers > 0 {
+            self.compacted_to = store.compact_some(self.compacted_to, SCANNED_PER_TICK);
+        }
+    }
+
+    /// Merges a chunk stack ahead of a replicated write (L14). A primary that has already merged the stack reserves no
+    /// space for overwriting a merged block, so a replica that lags must merge first.
+    pub(crate) fn merge_before_write(&self, store: &mut Store, pgs: &PgTable, stack: ChunkId) {
+        let tree = self.agreed.trees.get(&stack.vtree);
+        if tree.zip(store.stack(stack)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
+            let before = match stack.index.0.checked_sub(1) {
+                Some(index) => ChunkId { index: ChunkIndex(index), ..stack },
+                None => ChunkId { vtree: VtreeId(stack.vtree.0.saturating_sub(1)), layer: LayerId(u32::MAX), ..stack },
+            };
+            self.merge_after(store, pgs, Some(before), 1, Some(stack.vtree));
+        }
+    }
+
+    /// Merges the next chunk stacks of tree `only`, or else of the current scan. Returns the last one visited; `None`
+    /// at the end.
+    fn merge_after(
+        &self,
+        store: &mut Store,
+        pgs: &PgTable,
+        after: Option<ChunkId>,
+        most: usize,
+        only: Option<VtreeId>,
+    ) -> Option<ChunkId> {
+        let LayerMerger { agreed, scanning, .. } = self;
+        let wanted = |id: &VtreeId| only.map_or_else(|| scanning.contains(id), |only| only == *id);
+        let trees = |id| agreed.trees.get(&id).filter(|_| wanted(&id)).map(|tree| tree.layers.as_ref());
+        let stays = |pg: PgId, stack| pgs.get(&pg).is_some_and(|replica| !replica.core.may_merge(stack));
+        // This fails only if the device is out of service, which is reported elsewhere.
+        store.merge_some(trees, stays, after, most).ok().flatten()
+    }
+
+    /// Steps 1 and 2. Runs every tick.
+    pub(crate) fn report_trees(&mut self, env: &Env, heads: &HeadLayers, requests: &mut Requests) {
+        if self.draining.is_none() && std::mem::take(&mut self.has_new_trees) {
+            self.draining = Some((heads.map().revision, requests.next_id()));
+        }
+        let Some((revision, last)) = self.draining else { return };
+        if requests.pending().ids().all(|request| request > last || requests.gate().holds(request)) {
+            self.draining = None;
+            env.counters.layers.send_modify(|layers| layers.trees_revision = revision.0);
+        }
+    }
+
+    /// Step 3. Runs every tick.
+    pub(crate) fn agree_on_trees(&mut self, env: &Env, heads: &HeadLayers, pgs: &PgTable) {
+        let map = heads.map();
+        // After an MDM restore, late reports may replace a pool's trees for as long as the pool is not served (L13).
+        let is_served = || pgs.ids().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
+        if self.candidate.is_none() && !map.trees.is_same(&self.agreed.trees) && is_served() {
+            let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();
+            self.candidate = Some((Arc::clone(map), newest));
+        }
+        let pool = map.devices.get(&env.own.device).and_then(|device| device.pool);
+        let of_pool = map.devices.values().filter(|device| device.pool == pool).map(|device| device.id);
+        let primaries = pgs.ids().filter_map(|pg| map.pgs.get(pg)?.primary);
+        let mut serving = of_pool.filter(|device| map.is_device_up(*device)).chain(primaries);
+        let reported = |device: DeviceId| Revision(self.reported.get(&device.0).copied().unwrap_or(0));
+        let passed = self.candidate.take_if(|(_, newest)| serving.all(|device| reported(device) >= *newest));
+        if let Some((agreed, _)) = passed {
+            self.due.extend(agreed.trees.changed_since(&self.agreed.trees));
+            self.agreed = agreed;
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Starting a data thread.
+
+use std::{
+    io,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use pflex_common::{clock::MonotonicTime, net::TlsContext};
+use pflex_proto::ids::{ClusterId, Member, Revision};
+use tokio::{
+    runtime::{Builder, LocalOptions},
+    sync::mpsc,
+};
+
+use super::{
+    commands_and_reports::Report,
+    device_handle::{DeviceCounters, DeviceHandle, MAX_COMMANDS},
+    event_loop::Worker,
+};
+use crate::store::{OpenReport, Store};
+
+/// The inputs of a data thread: a device that has been opened and registered.
+pub(crate) struct WorkerConfig {
+    pub(crate) cluster: ClusterId,
+    pub(crate) own: Member,
+    pub(crate) store: Store,
+    pub(crate) opened: OpenReport,
+    /// When the device was opened. Leases granted before then are unknown, and must be waited out (S6).
+    pub(crate) opened_at: MonotonicTime,
+    /// The revision of the map that has this registration.
+    pub(crate) registered: Revision,
+    /// How long a stale replica is kept.
+    pub(crate) stale_replica_grace: Duration,
+    /// How long the thread polls for the next event before it sleeps.
+    pub(crate) busy_poll: Duration,
+    pub(crate) tls: TlsContext,
+    pub(crate) reports: mpsc::Sender<Report>,
+}
+
+/// Aborts the process if the data thread panics. Its PGs would be left in an inconsistent state while heartbeats
+/// continue, so the failure would go unnoticed. After the abort the MDM fails the PGs over, and a restart recovers from
+/// the journal.
+struct AbortOnPanic;
+
+impl Drop for AbortOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            tracing::error!("a data thread panicked; aborting the process");
+            std::process::abort();
+        }
+    }
+}
+
+/// Starts the thread. It ends with `Command::Stop` or when the handle and all its clones are gone.
+///
+/// # Errors
+/// If the thread or its runtime cannot be created.
+pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
+    let (commands, receiver) = mpsc::channel(MAX_COMMANDS);
+    let counters = Arc::new(DeviceCounters::new(config.store.meter()));
+    let (own, for_thread) = (config.own, Arc::clone(&counters));
+    let (started, outcome) = std::sync::mpsc::sync_channel(1);
+    let thread = std::thread::Builder::new().name(format!("pflex-dev{}", own.device)).spawn(move || {
+        let _ends_with_us = AbortOnPanic;
+        let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(started.send(Err(error))),
+        };
+        drop(started.send(Ok(())));
+        // Run as a task, not as the runtime's main future, because each wake-up of that would cost a poll of the
+        // sockets.
+        let worker = runtime.spawn_local(async move {
+            if let Err(error) = config.store.use_uring() {
+                tracing::info!(device = %own.device, %error, "io_uring is not available; using a thread pool for disk IO");
+            }
+            Worker::new(config, for_thread, receiver).run().await;
+        });
+        runtime.block_on(worker).expect("the worker does not panic");
+    })?;
+    outcome.recv().map_err(io::Error::other)??;
+    Ok(DeviceHandle { own, counters, commands, thread: Arc::new(Mutex::new(Some(thread))) })
+}

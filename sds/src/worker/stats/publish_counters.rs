@@ -1,0 +1,117 @@
+//! Publishes the data thread's counters ([`crate::worker::device_handle::DeviceCounters`]) to the rest of the process every tick.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use pflex_proto::{ids::PgId, pg::PgConfig};
+
+use crate::{
+    replication::ResyncStall,
+    store::Store,
+    worker::{
+        gc::deleted_volumes::DeletedVolumeGc, io::submit_and_reply::Requests, pg::table::PgTable,
+        resync_throttle::ResyncThrottle, shared_env::Env,
+    },
+};
+
+/// Maximum number of out-of-space resyncs reported per heartbeat. The rest are reported once these are resolved.
+const MAX_BLOCKED_RESYNCS: usize = 64;
+
+pub(crate) fn publish(
+    env: &Env,
+    store: &Store,
+    pgs: &PgTable,
+    requests: &Requests,
+    resync: &mut ResyncThrottle,
+    deleted_volumes: &DeletedVolumeGc,
+) {
+    use crate::replication::RoleName;
+    let mut roles = [0_u32; 3];
+    let (mut resync_chunks, mut joins) = (0_u64, 0);
+    let mut stuck = 0_u32;
+    let (mut trouble, mut troubled, mut blocked_resyncs) = (None, 0_usize, Vec::new());
+    for (pg, replica) in pgs.iter() {
+        let status = replica.core.status();
+        if let Some(why) = status.stall {
+            troubled += 1;
+            if let ResyncStall::NoSpace { device } = why
+                && blocked_resyncs.len() < MAX_BLOCKED_RESYNCS
+            {
+                blocked_resyncs.push((*pg, device));
+            }
+            trouble = trouble.into_iter().chain([(*pg, why)]).min_by_key(|(pg, _)| *pg);
+        }
+        joins += u32::from(status.joining.is_some());
+        let alone = replica.core.config().is_some_and(|config| config.in_sync == [env.own]);
+        stuck += u32::from(status.failed && alone);
+        resync_chunks += status.joining.and_then(|(_, chunks)| chunks).unwrap_or(0) as u64;
+        match status.role {
+            RoleName::Opening { .. } | RoleName::Serving => roles[0] += 1,
+            RoleName::Secondary { .. } | RoleName::NoPrimary => roles[1] += 1,
+            // A stale replica has this role too, because it is not in sync, but it is not joining.
+            RoleName::Joiner => {
+                let joins = |config: &Arc<PgConfig>| config.replicas.contains(&env.own.device);
+                roles[2] += u32::from(replica.config.as_ref().is_some_and(joins));
+            }
+            RoleName::Outside => {}
+        }
+    }
+    if joins == 0 {
+        resync.reset_estimate();
+    }
+    let trouble = trouble
+        .map(|(pg, why)| describe_resync_error(pg, why, troubled - 1))
+        .or_else(|| deleted_volumes.unknown_volumes_warning());
+    env.counters.set_resync_error(trouble);
+    env.counters.set_blocked_resyncs(blocked_resyncs);
+    let stats = store.stats();
+    let unit = u64::from(pflex_proto::geometry::CHUNK_SIZE);
+    let counters = &env.counters;
+    counters.stuck_pgs.store(stuck, Ordering::Relaxed);
+    counters.pgs_primary.store(roles[0], Ordering::Relaxed);
+    counters.pgs_secondary.store(roles[1], Ordering::Relaxed);
+    counters.pgs_joining.store(roles[2], Ordering::Relaxed);
+    counters.resync_left_bytes.store(resync.estimate(resync_chunks), Ordering::Relaxed);
+    counters.capacity_bytes.store(u64::from(stats.units_total) * unit, Ordering::Relaxed);
+    let free = (stats.units_available + stats.units_unbacked).min(stats.units_total);
+    let used = u64::from(stats.units_total - free);
+    // Block slots that merging has freed inside packed units count as free space.
+    let unpacked = stats.blocks_packed * u64::from(pflex_proto::geometry::BLOCK_SIZE);
+    counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
+    let spare = resync.device_spare_units(store) as u64;
+    counters.usable_bytes.store(u64::from(stats.units_total).saturating_sub(spare) * unit, Ordering::Relaxed);
+    let free_bytes = stats.free_bytes(resync.device_spare_units(store));
+    counters.free_bytes.store(free_bytes, Ordering::Relaxed);
+    counters.journal_bytes.store(stats.journal_bytes, Ordering::Relaxed);
+    counters.journal_used_bytes.store(stats.journal_used_bytes, Ordering::Relaxed);
+    counters.checkpoints.store(stats.checkpoints, Ordering::Relaxed);
+    counters.checkpoint_backlog.store(stats.dirty, Ordering::Relaxed);
+    counters.journal_pending.store(stats.pending_changes, Ordering::Relaxed);
+    counters.journal_blocked.store(stats.waiting_changes, Ordering::Relaxed);
+    counters.durable_batches.store(stats.durable_groups, Ordering::Relaxed);
+    // S23: requests held at the snapshot gate are not waiting for the device.
+    counters.waiting.store(requests.pending().ids().len() > requests.gate().len(), Ordering::Relaxed);
+    counters.filesystem_full.store(stats.units_unbacked > 0, Ordering::Relaxed);
+    counters.full.store(free_bytes < unit, Ordering::Relaxed);
+    if let Some(poison) = store.poison() {
+        counters.poison.get_or_init(|| format!("{poison}: {}", poison.cause));
+    }
+}
+
+/// Formats for the operator why a resync is stuck, and how many other PGs have a problem too.
+fn describe_resync_error(pg: PgId, trouble: ResyncStall, others: usize) -> String {
+    let mut message = match trouble {
+        ResyncStall::Unreadable { chunk } => {
+            format!("resync of placement group {pg} is stuck: chunk {chunk} is unreadable")
+        }
+        ResyncStall::NoSpace { device } => {
+            format!("resync of placement group {pg} is stuck: no space on device {device}")
+        }
+        ResyncStall::CannotApply { device } => {
+            format!("resync of placement group {pg} is stuck: device {device} cannot apply its writes")
+        }
+    };
+    if others > 0 {
+        message.push_str(&format!(" (and {others} more)"));
+    }
+    message
+}

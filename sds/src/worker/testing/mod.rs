@@ -1,0 +1,83 @@
+//! A real data thread on an in-memory device, for tests of code that uses its handle.
+
+pub(super) mod power_loss;
+pub(super) mod snapshot_sim;
+
+use std::sync::Arc;
+
+use pflex_common::{busy_poll::BUSY_POLL_US, clock::MonotonicTime, net::TlsContext};
+use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Member, Revision, SdsId};
+use tokio::sync::mpsc;
+
+use super::{DeviceHandle, Report, WorkerConfig, spawn};
+use crate::{
+    device::{Device, MemoryDevice},
+    store::{FormatConfig, Geometry, MemoryMeta, Store, StoreConfig},
+};
+
+/// The cluster of these tests.
+pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
+
+/// Returns a formatted 16-unit disk of SDS 1, with its metadata.
+pub(crate) fn disk() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+    disk_of(1)
+}
+
+/// Returns a formatted 16-unit disk of SDS `n`.
+pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+    disk_with(n, 16)
+}
+
+/// Returns a formatted disk of SDS `n` with `units` units.
+pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+    let cluster = CLUSTER;
+    let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() };
+    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
+    let uuid = DeviceUuid::from_bytes([n + 1; 16]);
+    let format = FormatConfig { cluster, sds: SdsId(n.into()), uuid, journal_bytes: Some(0) };
+    Store::format(device.as_ref(), geometry, meta.as_ref(), &format).unwrap();
+    (device, meta)
+}
+
+/// Formats device 1 of SDS 1 and starts its data thread.
+pub(crate) fn device() -> (DeviceHandle, mpsc::Receiver<Report>) {
+    let (device, meta) = disk();
+    open(device, &meta)
+}
+
+/// Starts the data thread of device 1 of SDS 1 on an existing disk.
+pub(crate) fn open(device: Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (DeviceHandle, mpsc::Receiver<Report>) {
+    let (config, queue) = config(device, meta);
+    (spawn(config).unwrap(), queue)
+}
+
+/// Opens the store and returns the data thread configuration for device 1 of SDS 1.
+pub(super) fn config(device: Arc<dyn Device>, meta: &Arc<MemoryMeta>) -> (WorkerConfig, mpsc::Receiver<Report>) {
+    config_of(1, device, meta)
+}
+
+/// Like `config`, for device `n` of SDS `n`.
+pub(super) fn config_of(
+    n: u8,
+    device: Arc<dyn Device>,
+    meta: &Arc<MemoryMeta>,
+) -> (WorkerConfig, mpsc::Receiver<Report>) {
+    let cluster = CLUSTER;
+    let sds = SdsId(n.into());
+    let (store, opened) = Store::open(device, Arc::clone(meta) as Arc<_>, StoreConfig::new(cluster, sds)).unwrap();
+    let own = Member { device: DeviceId(n.into()), sds, incarnation: opened.superblock.incarnation };
+    let (reports, queue) = mpsc::channel(16);
+    let config = WorkerConfig {
+        cluster,
+        own,
+        store,
+        opened,
+        opened_at: MonotonicTime::now(),
+        registered: Revision(1),
+        stale_replica_grace: std::time::Duration::ZERO,
+        busy_poll: std::time::Duration::from_micros(BUSY_POLL_US),
+        tls: TlsContext::plaintext(),
+        reports,
+    };
+    (config, queue)
+}

@@ -1,0 +1,579 @@
+//! Crash tests of two replicas with the real store, journal, metadata, replication core and wire format. Both lose
+//! power at any IO boundary of either disk, and unsynced data survives arbitrarily. After the restart one becomes
+//! primary, and the test checks that every acknowledged write is present, each chunk reflects a prefix of its writes
+//! (I2), and the replicas are equal, operation ids included (I4). In a writeback pool acknowledged writes may be lost,
+//! unless a FLUSH or FUA covered them (S14).
+//!
+//! In a third scenario the volume has snapshots and clones ([`snapshots`]), and each replica merges layers at random
+//! times.
+//!
+//! Only sockets, the event loop and time are missing; `replication::sim` covers those, with a model of the store.
+//! `PFLEX_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in transit.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use crate::{
+    device::{DurabilityBug, MemoryDevice, SECTORS},
+    payload::Payload,
+    replication::{
+        Body, ClientFlush, ClientKey, ClientWrite, CoreConfig, Effect, Event, Extent, Head, Message, Outcome,
+        PgRejection, Proposal, ProposalReason, RequestId, Time, WriteKind,
+    },
+    store::{BlockRange, MemoryMeta, OperationSnapshot},
+    worker::{
+        commands_and_reports::Report, event_loop::Worker, gc::stale_replicas::StaleReplicaGc,
+        io::store_reads::ReadCompletion, peers::wire, testing,
+    },
+};
+use pflex_proto::{
+    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
+    ids::{
+        ChunkId, ChunkIndex, Epoch, LayerId, Member, OperationId, PgId, PgIndex, PoolId, Revision, SdcId, VolatilityId,
+        VolumeId, VtreeId,
+    },
+};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use replica::TestReplica;
+use snapshots::{Layers, Volumes};
+use tokio::sync::mpsc;
+
+mod replica;
+mod snapshots;
+
+const CHUNKS: u64 = 6;
+const CLIENT: ClientKey = ClientKey { sdc: SdcId(3), volume: VolumeId(4) };
+const BLOCK: usize = BLOCK_SIZE as usize;
+/// Number of simulated power losses per run.
+const POWER_LOSSES: usize = 80;
+
+/// An injected fault that the checks must detect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum InjectedFault {
+    /// The second disk falsely reports data as durable.
+    Lie(DurabilityBug),
+    /// One write reaches the second replica with altered bytes.
+    Altered,
+    /// The application treats a writeback acknowledgement as durable.
+    NoFlush,
+}
+
+/// The scenario of a run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Scenario {
+    Sync,
+    Writeback,
+    /// Snapshots and clones, in a `sync` pool.
+    Layers,
+}
+
+fn chunk(index: u64) -> ChunkId {
+    ChunkId { vtree: VtreeId(9), index: ChunkIndex(index), ..ChunkId::default() }
+}
+
+/// Returns the PG of a chunk. There are two PGs, and each replica starts as primary of one.
+fn pg(index: u64) -> PgId {
+    PgId { pool: PoolId(1), index: PgIndex((index % 2) as u32) }
+}
+
+/// A write that fills its blocks with one tag; tag 0 is zeros.
+struct Write {
+    request: RequestId,
+    layer: LayerId,
+    blocks: BlockRange,
+    tag: u32,
+    fua: bool,
+    ordered: bool,
+    answered: bool,
+    /// The write must survive a power loss.
+    must_survive: bool,
+}
+
+/// Two replicas, the links between them, and the history of writes.
+struct Pair {
+    random: ChaCha8Rng,
+    replicas: [TestReplica; 2],
+    /// Messages in flight to each replica. They are lost only when power fails.
+    wires: [VecDeque<Message<Payload>>; 2],
+    trees: [wire::LastTrees; 2],
+    now: Time,
+    epoch: Epoch,
+    /// The replica that starts as primary of the first PG.
+    first: usize,
+    /// PGs whose primary handed its role to the other replica, because that one has more writes (S26).
+    handed_over: [bool; 2],
+    operation: u64,
+    history: BTreeMap<ChunkId, Vec<Write>>,
+    writeback: bool,
+    /// FLUSHes in flight, with the writes that they cover.
+    flushes: BTreeMap<RequestId, Vec<RequestId>>,
+    fault: Option<InjectedFault>,
+    /// Only in the `Layers` scenario.
+    volumes: Option<Volumes>,
+    merged: u64,
+}
+
+impl Pair {
+    fn new(seed: u64, kind: Scenario) -> Self {
+        let replicas = [1, 2].map(|n| {
+            let (device, meta) = testing::disk_of(n);
+            TestReplica::open(n, device, meta)
+        });
+        let history = (0..CHUNKS).map(|index| (chunk(index), Vec::new())).collect();
+        let random = ChaCha8Rng::seed_from_u64(seed);
+        let volumes = (kind == Scenario::Layers).then(Volumes::new);
+        let writeback = kind == Scenario::Writeback;
+        Self { writeback, volumes, ..Self::from_parts(random, replicas, Epoch(1), 0, 0, history) }
+    }
+
+    fn from_parts(
+        random: ChaCha8Rng,
+        replicas: [TestReplica; 2],
+        epoch: Epoch,
+        first: usize,
+        operation: u64,
+        history: BTreeMap<ChunkId, Vec<Write>>,
+    ) -> Self {
+        // Long after any lease of an earlier incarnation has expired.
+        let now = Time(replicas[0].worker.env.time().0 + u64::try_from(Duration::from_secs(60).as_nanos()).unwrap());
+        let (wires, trees, flushes) = Default::default();
+        let handed_over = [false; 2];
+        Self {
+            random,
+            replicas,
+            wires,
+            trees,
+            now,
+            epoch,
+            first,
+            handed_over,
+            operation,
+            history,
+            writeback: false,
+            flushes,
+            fault: None,
+            volumes: None,
+            merged: 0,
+        }
+    }
+
+    fn primary(&self, of: PgId) -> usize {
+        let index = of.index.get() as usize;
+        (self.first + index + usize::from(self.handed_over[index])) % 2
+    }
+
+    /// Returns the volatility id, which changes with each epoch because both replicas lose their memory.
+    fn volatility(&self) -> VolatilityId {
+        VolatilityId(self.epoch.0)
+    }
+
+    /// Delivers the current epoch's configuration to both replicas.
+    fn configure(&mut self) {
+        let members = [self.replicas[0].own(), self.replicas[1].own()];
+        for (replica, peer) in [(0, members[1]), (1, members[0])] {
+            for of in [pg(0), pg(1)] {
+                let primary = Some(members[self.primary(of)].device);
+                let (epoch, in_sync, volatility) = (self.epoch, members.to_vec(), self.volatility());
+                let (writeback, forced, needs_activation) = (self.writeback, false, false);
+                let config =
+                    CoreConfig { pg: of, epoch, primary, in_sync, volatility, writeback, forced, needs_activation };
+                let worker = &mut self.replicas[replica].worker;
+                worker.pgs.get_or_create(&worker.links, of);
+                worker.pgs.push(of, Event::PeerConnected(peer));
+                worker.pgs.extend(self.volumes.as_ref().map(|volumes| (of, volumes.trees_event())));
+                worker.pgs.push(of, Event::Config { config, joiners: Vec::new() });
+            }
+        }
+    }
+
+    /// Runs until both PGs are serving.
+    async fn serve(&mut self) {
+        self.configure();
+        let mut given = self.handed_over;
+        for turn in 0.. {
+            if turn > 1000 {
+                let status = |replica: &TestReplica| {
+                    replica.worker.pgs.replicas().map(|slot| slot.core.status()).collect::<Vec<_>>()
+                };
+                panic!("epoch {}: the groups are not opened: {:?}", self.epoch, self.replicas.each_ref().map(status));
+            }
+            self.run_until_idle().await;
+            if given != self.handed_over {
+                given = self.handed_over;
+                self.epoch = self.epoch.next();
+                self.configure();
+                continue;
+            }
+            let served = |of: PgId| self.replicas[self.primary(of)].worker.pgs[&of].core.is_serving();
+            if served(pg(0)) && served(pg(1)) {
+                return;
+            }
+            for replica in &mut self.replicas {
+                replica.worker.pgs.broadcast(|| Event::Tick { jitter: 0 });
+            }
+        }
+    }
+
+    /// Processes the completions and events of one replica. Returns whether there were any.
+    fn pump(&mut self, at: usize) -> bool {
+        let mut some = false;
+        let replica = &mut self.replicas[at];
+        while let Ok(fetched) = replica.fetched.try_recv() {
+            replica.worker.disk_reader().on_completion(fetched);
+        }
+        if let Poll::Ready(durable) = replica.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
+            replica.worker.on_durable(durable);
+            some = true;
+        }
+        some |= !replica.worker.pgs.events().is_empty();
+        let mut effects = Vec::new();
+        while let Some((of, _)) = self.replicas[at].worker.pgs.handle_next(|| self.now, &mut effects) {
+            for effect in effects.drain(..) {
+                match effect {
+                    Effect::Send(message) => self.send(message),
+                    Effect::Reply { request, outcome } => self.on_reply(request, &outcome),
+                    Effect::Propose(Proposal { reason: ProposalReason::HasNewerWrites(_), expected_epoch, .. })
+                        if expected_epoch == self.epoch =>
+                    {
+                        self.handed_over[of.index.get() as usize] ^= true;
+                    }
+                    Effect::Propose(_) | Effect::FetchConfig { .. } | Effect::RenewLeases => {}
+                    other => {
+                        if let Effect::Apply { write, .. } = &other
+                            && self.primary(of) == at
+                        {
+                            self.on_ordered(write.chunk, RequestId(write.operation.0));
+                        }
+                        self.replicas[at].worker.execute(of, other);
+                    }
+                }
+            }
+        }
+        some
+    }
+
+    /// Sends a message through the wire encoding.
+    fn send(&mut self, mut message: Message<Payload>) {
+        let to = usize::from(message.to == self.replicas[1].own());
+        if self.fault == Some(InjectedFault::Altered)
+            && to == 1
+            && let Body::Write { write, .. } = &mut message.body
+            && let WriteKind::Data(payload) = &mut write.kind
+        {
+            let altered: Vec<u8> = payload.data.iter().map(|byte| byte ^ 0x55).collect();
+            *payload = Payload::computed(altered.into());
+            self.fault = None;
+        }
+        let mut body = Vec::new();
+        let payload = wire::encode(&message, &mut self.trees[to], &mut body);
+        let decoded = wire::decode(&body, payload, &mut self.trees[to]);
+        self.wires[to].push_back(decoded.expect("what is sent is understood"));
+    }
+
+    fn deliver(&mut self, to: usize) -> bool {
+        let Some(message) = self.wires[to].pop_front() else { return false };
+        self.replicas[to].worker.pgs.push(message.pg, Event::Message(message));
+        self.pump(to);
+        true
+    }
+
+    fn on_reply(&mut self, request: RequestId, outcome: &Outcome<Payload>) {
+        let mut writes = self.history.values_mut().flatten();
+        if let Some(covered) = self.flushes.remove(&request) {
+            assert!(matches!(outcome, Outcome::Flushed { .. }), "its memory is the present one: {outcome:?}");
+            return writes.filter(|write| covered.contains(&write.request)).for_each(|write| write.must_survive = true);
+        }
+        if self.volumes.is_some()
+            && matches!(outcome, Outcome::Refused(PgRejection::NoSpace { .. } | PgRejection::Cancelled))
+        {
+            return self.history.values_mut().for_each(|writes| writes.retain(|write| write.request != request));
+        }
+        assert!(matches!(outcome, Outcome::Written { .. }), "there is space for all of it: {outcome:?}");
+        let write = writes.find(|write| write.request == request).expect("it was asked for");
+        write.answered = true;
+        write.must_survive |= !self.writeback || write.fua || self.fault == Some(InjectedFault::NoFlush);
+    }
+
+    /// Sends a FLUSH to one PG, covering every write acknowledged there so far (S14).
+    fn flush(&mut self, of: PgId) {
+        self.operation += 1;
+        let request = RequestId(self.operation);
+        let writes = (0..CHUNKS).filter(|index| pg(*index) == of).flat_map(|index| &self.history[&chunk(index)]);
+        let covered = writes.filter(|write| write.answered && !write.must_survive).map(|write| write.request).collect();
+        self.flushes.insert(request, covered);
+        let flush = ClientFlush { request, epoch: self.epoch, volatility: self.volatility() };
+        let primary = self.primary(of);
+        self.replicas[primary].worker.pgs.push(of, Event::Flush(flush));
+        self.pump(primary);
+    }
+
+    /// Runs until nothing is in flight.
+    async fn run_until_idle(&mut self) {
+        loop {
+            // Disk reads run as tasks.
+            tokio::task::yield_now().await;
+            let mut moved = false;
+            for at in [0, 1] {
+                moved |= self.pump(at);
+                moved |= self.deliver(at);
+                moved |= self.replicas[at].device.step(&mut self.random) | self.replicas[at].meta.step();
+            }
+            if !moved
+                && self
+                    .replicas
+                    .iter()
+                    .all(|replica| replica.worker.pgs.events().is_empty() && replica.fetched.is_empty())
+            {
+                return;
+            }
+        }
+    }
+
+    fn write(&mut self, index: u64, blocks: BlockRange, tag: u32) {
+        let (id, of) = (chunk(index), pg(index));
+        let primary = self.primary(of);
+        let layer = self.volumes.as_ref().map_or(LayerId(0), |volumes| volumes.random_head(&mut self.random));
+        let head = self.volumes.as_ref().map(|volumes| Head::layered(layer, Arc::new(volumes.tree.view(layer))));
+        let worker = &mut self.replicas[primary].worker;
+        let creates_chunk = tag != 0 && !worker.store.is_allocated(ChunkId { layer, ..id }, blocks);
+        if creates_chunk && layer == LayerId(0) && !worker.store.reserve(of, id, 0) {
+            return;
+        }
+        self.operation += 1;
+        let request = RequestId(self.operation);
+        let bytes = tag.to_le_bytes().repeat(blocks.bytes() / 4);
+        let fua = self.writeback && self.operation.is_multiple_of(7);
+        let write = ClientWrite {
+            request,
+            epoch: self.epoch,
+            client: CLIENT,
+            operation: OperationId(self.operation),
+            low_water: OperationId(self.operation.saturating_sub(200)),
+            chunk: id,
+            head: head.unwrap_or_default(),
+            extent: Extent { offset: u32::from(blocks.first()) * BLOCK_SIZE, length: blocks.bytes() as u32 },
+            kind: if tag == 0 { WriteKind::Zeroes } else { WriteKind::Data(Payload::computed(bytes.into())) },
+            merge: false,
+            creates_chunk,
+            spare: false,
+            fua,
+            trace: None,
+        };
+        let write_of = Write { request, layer, blocks, tag, fua, ordered: false, answered: false, must_survive: false };
+        self.history.get_mut(&id).expect("a chunk of the test").push(write_of);
+        worker.pgs.push(of, Event::Write(write));
+        self.pump(primary);
+    }
+
+    fn random_write(&mut self) {
+        let count = match self.random.random_range(0..10) {
+            // Keep writes small: every layer takes its own space for them.
+            _ if self.volumes.is_some() => self.random.random_range(1..20),
+            0 => self.random.random_range(16..=64),
+            1 => BLOCKS_PER_CHUNK as u16,
+            _ => self.random.random_range(1..16),
+        };
+        let first = self.random.random_range(0..=BLOCKS_PER_CHUNK as u16 - count);
+        let tag = if self.random.random_ratio(1, 8) { 0 } else { self.random.random() };
+        let index = self.random.random_range(0..CHUNKS);
+        self.write(index, BlockRange::new(first, count).expect("inside"), tag);
+    }
+
+    /// Performs one random action.
+    async fn random_action(&mut self) {
+        self.now.0 += 1000;
+        let at = self.random.random_range(0..2);
+        match self.random.random_range(0..100) {
+            0..3 if self.writeback => self.flush(pg(at as u64)),
+            0..3 if self.volumes.is_some() => self.change_volumes(),
+            3..6 if self.volumes.is_some() => self.merge(at),
+            0..20 => self.random_write(),
+            20..55 => drop(self.deliver(at)),
+            55..80 => drop(self.replicas[at].device.step(&mut self.random)),
+            80..83 => drop(self.replicas[at].meta.step()),
+            _ => {
+                tokio::task::yield_now().await;
+                self.pump(at);
+            }
+        }
+    }
+
+    /// Returns a counter that changes whenever a disk operation is submitted or completed.
+    fn boundary(&self) -> u64 {
+        self.replicas.iter().map(|replica| replica.device.boundary() + replica.meta.queued() as u64).sum()
+    }
+
+    /// Returns the pair as it would restart after a power loss now. `self` keeps running.
+    fn after_power_loss(&mut self) -> Self {
+        let style = self.random.random_range(0..5);
+        let mut random = ChaCha8Rng::seed_from_u64(self.random.random());
+        let replicas = [0, 1].map(|at| {
+            let replica = &self.replicas[at];
+            let device = replica.device.after_power_loss(|page| match style {
+                0 => [false; SECTORS],
+                1 => [true; SECTORS],
+                2 => [page.number < page.total / 2; SECTORS],
+                3 => [page.number >= page.total / 2; SECTORS],
+                _ => std::array::from_fn(|_| random.random()),
+            });
+            let meta = replica.meta.after_power_loss(random.random_range(0..=replica.meta.queued()));
+            TestReplica::open(at as u8 + 1, device, meta)
+        });
+        let writes = |writes: &Vec<Write>| {
+            let copied = writes.iter().map(|write| Write { ..*write });
+            copied.collect()
+        };
+        let history = self.history.iter().map(|(id, all)| (*id, writes(all))).collect();
+        let (epoch, first) = (Epoch(self.epoch.0 + 1), self.random.random_range(0..2));
+        let (writeback, volumes) = (self.writeback, self.volumes.clone());
+        Self { writeback, volumes, ..Self::from_parts(random, replicas, epoch, first, self.operation, history) }
+    }
+
+    /// Checks the invariants listed in the module documentation.
+    async fn check(&mut self) {
+        for index in 0..CHUNKS {
+            let id = chunk(index);
+            let views = self.volumes.as_ref().map_or_else(|| Volumes::new().views(), Volumes::views);
+            let mut tags = Vec::new();
+            for view in &views {
+                let mut content = Vec::new();
+                for replica in &mut self.replicas {
+                    let read = replica.worker.store.read_through(view, id, BlockRange::WHOLE).await;
+                    let read = read.expect("what is there can be read");
+                    content.push((read.version, read.data));
+                }
+                let (theirs, own) = (content.pop().expect("two copies"), content.pop().expect("two copies"));
+                assert_eq!(own.0, theirs.0, "I4: chunk {index} has one version");
+                assert!(own.1 == theirs.1, "I4: chunk {index} is the same on both copies");
+                tags.push(own.1.chunks_exact(BLOCK).map(tag).collect::<Vec<_>>());
+            }
+            if let Some(Volumes { tree, .. }) = &self.volumes {
+                let [own, theirs] = [0, 1].map(|at| self.replicas[at].worker.store.sums(id, tree));
+                assert_eq!(own, theirs, "L11: living layers of chunk {index}, whatever each copy merged");
+            }
+            let writes = self.history.get_mut(&id).expect("a chunk of the test");
+            let promised = writes.iter().rposition(|write| write.must_survive).map_or(0, |last| last + 1);
+            // All volumes must reflect the same prefix of the write order.
+            let mut layers = Layers::default();
+            writes[..promised].iter().for_each(|write| layers.put(write));
+            let stands = (promised..=writes.len()).find(|count| {
+                writes[promised..*count].last().into_iter().for_each(|write| layers.put(write));
+                views.iter().zip(&tags).all(|(view, tags)| layers.visible_tags(view, id.index) == *tags)
+            });
+            let Some(stands) = stands else {
+                panic!("I2: chunk {index} is not what its first {promised} writes made it, or some more");
+            };
+            // Non-durable writes that the power loss dropped never come back.
+            writes.truncate(stands);
+        }
+        for of in [pg(0), pg(1)] {
+            let [own, theirs] = [0, 1].map(|at| sorted(self.replicas[at].worker.store.operations(of)));
+            assert_eq!(own, theirs, "I4: the operation ids of {of}");
+        }
+    }
+}
+
+fn sorted(operations: OperationSnapshot) -> Vec<String> {
+    let mut all: Vec<_> = operations.entries.iter().map(|entry| format!("{entry:?}")).collect();
+    all.sort_unstable();
+    all
+}
+
+fn tag(block: &[u8]) -> u32 {
+    assert!(block[4..] == block[..BLOCK - 4], "a torn block");
+    u32::from_le_bytes(block[..4].try_into().expect("four bytes"))
+}
+
+async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
+    let writeback = kind == Scenario::Writeback;
+    let mut pair = Pair::new(seed, kind);
+    pair.serve().await;
+    // Write enough that journal checkpoints have begun.
+    for index in 0..250 {
+        if index == 240 {
+            pair.first_snapshot();
+        }
+        pair.write(index % CHUNKS, BlockRange::new((index % 16) as u16 * 15, 15).expect("inside"), index as u32 + 1);
+        pair.run_until_idle().await;
+    }
+    for replica in &pair.replicas {
+        replica.device.set_manual(true);
+        replica.meta.set_manual(true);
+    }
+    pair.fault = fault;
+    if let Some(InjectedFault::Lie(lie)) = fault {
+        pair.replicas[1].device.set_durability_bug(lie);
+    }
+    let (mut cuts, mut last) = (0, pair.boundary());
+    while cuts < POWER_LOSSES {
+        pair.random_action().await;
+        if cuts >= POWER_LOSSES / 2 && pair.merged == 0 {
+            pair.force_merge().await;
+        }
+        if pair.boundary() == std::mem::replace(&mut last, pair.boundary()) {
+            continue;
+        }
+        cuts += 1;
+        let mut after = pair.after_power_loss();
+        after.serve().await;
+        after.check().await;
+        // The restarted replicas must accept new writes.
+        (0..CHUNKS).for_each(|index| after.write(index, BlockRange::new(7, 9).expect("inside"), 77));
+        after.run_until_idle().await;
+        assert!(after.history.values().all(|writes| writes.last().is_some_and(|write| write.answered)));
+        if writeback {
+            [pg(0), pg(1)].into_iter().for_each(|of| after.flush(of));
+            after.run_until_idle().await;
+            assert!(after.flushes.is_empty(), "a FLUSH hangs");
+        }
+        after.check().await;
+    }
+    pair.run_until_idle().await;
+    assert!(pair.history.values().flatten().all(|write| write.answered) && pair.flushes.is_empty(), "nothing hangs");
+    assert!(
+        pair.replicas.iter().all(|replica| replica.worker.store.stats().checkpoints > 0),
+        "the journals were carried over"
+    );
+    assert!(kind != Scenario::Layers || pair.merged > 0, "no copy has merged anything");
+}
+
+fn run(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    runtime.block_on(tokio::task::LocalSet::new().run_until(run_scenario(seed, kind, fault)));
+}
+
+#[test]
+fn power_loss_at_both_replicas_loses_no_acknowledged_write_and_leaves_them_equal() {
+    let given = pflex_proto::testing::seed_from_env();
+    for seed in given.map_or(vec![1, rand::random()], |seed| vec![seed]) {
+        println!("PFLEX_SEED={seed}");
+        run(seed, Scenario::Sync, None);
+        run(seed, Scenario::Writeback, None);
+        run(seed, Scenario::Layers, None);
+    }
+    // With this seed no merge happens by chance.
+    run(14_268_808_555_332_269_055, Scenario::Layers, None);
+    // With this seed a snapshot is taken while writes wait for a reservation, and zeros overwrite them.
+    run(13_140_256_218_999_812_031, Scenario::Layers, None);
+}
+
+#[test]
+fn lying_disks_and_altered_writes_are_detected() {
+    for (kind, fault) in [
+        (Scenario::Sync, InjectedFault::Lie(DurabilityBug::WriteDurable)),
+        (Scenario::Sync, InjectedFault::Lie(DurabilityBug::Sync)),
+        (Scenario::Sync, InjectedFault::Altered),
+        (Scenario::Writeback, InjectedFault::Lie(DurabilityBug::WriteDurable)),
+        (Scenario::Writeback, InjectedFault::NoFlush),
+        (Scenario::Layers, InjectedFault::Lie(DurabilityBug::WriteDurable)),
+        (Scenario::Layers, InjectedFault::Altered),
+    ] {
+        let noticed = (1..=4).any(|seed| std::panic::catch_unwind(|| run(seed, kind, Some(fault))).is_err());
+        assert!(noticed, "{fault:?} goes unnoticed in a life of {kind:?}");
+    }
+}

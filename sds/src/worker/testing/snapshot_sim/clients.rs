@@ -1,0 +1,365 @@
+//! The simulator's clients and their reference model: one number for each of a few blocks of each volume, 0 for zeros.
+//!
+//! A block has one operation at a time, so a read's expected value is known exactly. A write whose reply is *lost* has
+//! executed; the block is then free for other operations, and the write is resent much later and must change nothing
+//! (S7).
+
+use std::collections::BTreeMap;
+
+use futures::FutureExt as _;
+use pflex_common::clock::MonotonicTime;
+use pflex_proto::{
+    auth::io_token::Token,
+    data::IoHeader,
+    frame::FrameKind,
+    geometry::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of},
+    ids::{ByteOffset, ChunkId, LayerId, LogTime, OperationId, SdcId, SessionId, VolumeId},
+    tree::View,
+};
+use rand::{RngExt, seq::IteratorRandom};
+
+use super::{CheckResult, STEPS, SentFrame, World, mdm_leader::Volume, nodes::NODES};
+use crate::{
+    admission::{Authorization, ConnectionId, IoIntent, test_authority},
+    payload::Payload,
+    replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
+    store::BlockRange,
+    worker::{
+        event_loop::Worker,
+        io::{
+            pending_requests::{PendingRequest, RequestKind},
+            trace_spans::RequestSpan,
+        },
+        snapshot::barrier_gate::AdmittedRequest,
+    },
+};
+
+/// The modelled blocks ("cells"): the first two blocks of each of three chunks.
+pub(super) const CELLS: usize = 6;
+pub(super) const SIZE: u64 = 3 * CHUNK_SIZE as u64;
+/// The connection id that all clients share.
+pub(super) const CLIENT: ConnectionId = ConnectionId(u64::MAX);
+const SDC: SdcId = SdcId(1);
+
+type Content = [u64; CELLS];
+
+pub(super) const fn offset_of(cell: usize) -> u64 {
+    (cell / 2 * CHUNK_SIZE as usize + cell % 2 * BLOCK_SIZE as usize) as u64
+}
+
+/// A value that a block had, with the steps at which its write was issued and acknowledged.
+#[derive(Clone, Copy, Debug, Default)]
+struct Written {
+    value: u64,
+    issued: u64,
+    acknowledged: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Operation {
+    volume: VolumeId,
+    cell: usize,
+    writes: bool,
+    /// The value written; for a read, the block's value when the read was issued.
+    value: u64,
+    issued: u64,
+    /// The write has already been applied to the model.
+    has_run: bool,
+    /// The node that is processing the operation; `None` if it has yet to be sent.
+    at: Option<usize>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    /// The values of each block since the MDM leader's command began, the current one last.
+    blocks: BTreeMap<(VolumeId, usize), Vec<Written>>,
+    operations: BTreeMap<u64, Operation>,
+    last: u64,
+}
+
+impl Clients {
+    pub(super) fn is_idle(&self) -> bool {
+        self.operations.is_empty()
+    }
+
+    pub(super) fn content(&self, volume: VolumeId) -> Content {
+        std::array::from_fn(|cell| {
+            self.blocks.get(&(volume, cell)).and_then(|all| all.last()).map_or(0, |last| last.value)
+        })
+    }
+
+    pub(super) fn add(&mut self, volume: VolumeId, content: Content) {
+        self.blocks.extend(
+            (0..CELLS).map(|cell| ((volume, cell), vec![Written { value: content[cell], ..Written::default() }])),
+        );
+    }
+
+    pub(super) fn remove(&mut self, volume: VolumeId) {
+        self.blocks.retain(|(of, _), _| *of != volume);
+        self.operations.retain(|_, operation| operation.volume != volume);
+    }
+
+    pub(super) fn begin_command(&mut self) {
+        self.blocks.values_mut().for_each(|all| drop(all.drain(..all.len() - 1)));
+    }
+
+    pub(super) fn connection_lost(&mut self, node: usize) {
+        self.operations.values_mut().for_each(|operation| operation.at = operation.at.filter(|at| *at != node));
+    }
+
+    fn history(&mut self, volume: VolumeId, cell: usize) -> &mut Vec<Written> {
+        self.blocks.entry((volume, cell)).or_insert_with(|| vec![Written::default()])
+    }
+
+    fn open_at(&mut self, volume: VolumeId, cell: usize) -> Option<&mut Operation> {
+        self.operations.values_mut().find(|it| (it.volume, it.cell, it.has_run) == (volume, cell, false))
+    }
+
+    /// Checks snapshot consistency: the snapshot has every write acknowledged before the command, or before an included
+    /// write was issued.
+    pub(super) fn check_snapshot(&mut self, closed: &BTreeMap<VolumeId, Content>) -> CheckResult {
+        let (mut last_in, mut first_out) = (0, u64::MAX);
+        for ((volume, content), cell) in closed.iter().flat_map(|volume| (0..CELLS).map(move |cell| (volume, cell))) {
+            let mut all = self.history(*volume, cell).clone();
+            let open = self.open_at(*volume, cell).filter(|open| open.writes);
+            all.extend(open.map(|open| Written { value: open.value, issued: open.issued, acknowledged: u64::MAX }));
+            // Zeros may occur more than once in the history.
+            let is_it = |written: &Written| written.value == content[cell];
+            let Some((first, last)) = all.iter().position(is_it).zip(all.iter().rposition(is_it)) else {
+                return Err(format!(
+                    "a cut has {} in block {cell} of volume {volume}, which had {all:?}",
+                    content[cell]
+                ));
+            };
+            last_in = last_in.max(all[first].issued);
+            first_out = first_out.min(all.get(last + 1).map_or(u64::MAX, |out| out.acknowledged));
+        }
+        if first_out < last_in {
+            return Err(format!("a cut has a write issued at {last_in}, and lacks one acknowledged at {first_out}"));
+        }
+        Ok(())
+    }
+
+    /// Replaces a volume's content from byte `from` on, for a restore or shrink. Fails unless `closed` has every
+    /// acknowledged write.
+    pub(super) fn replace(&mut self, volume: VolumeId, from: u64, closed: Content, new: Content) -> CheckResult {
+        for cell in (0..CELLS).filter(|cell| offset_of(*cell) >= from) {
+            let had = self.content(volume)[cell];
+            match self.open_at(volume, cell) {
+                _ if had == closed[cell] => {}
+                Some(open) if open.writes && open.value == closed[cell] => open.has_run = true,
+                Some(_) | None => {
+                    return Err(format!("{had} in block {cell} of volume {volume} was acknowledged and is nowhere"));
+                }
+            }
+            self.history(volume, cell).push(Written { value: new[cell], ..Written::default() });
+            // An in-flight read may return either content.
+            self.operations.retain(|_, it| (it.volume, it.cell) != (volume, cell) || it.writes);
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, volume: VolumeId, cell: usize, write: Option<u64>, issued: u64) {
+        let value = write.unwrap_or(self.content(volume)[cell]);
+        self.last += 1;
+        self.operations.insert(
+            self.last,
+            Operation { volume, cell, writes: write.is_some(), value, issued, has_run: false, at: None },
+        );
+    }
+}
+
+impl World {
+    pub(super) fn begin_io(&mut self) {
+        let (id, volume) = self.leader.volumes.iter().choose(&mut self.random).unwrap();
+        let cell = self.random.random_range(0..CELLS);
+        if offset_of(cell) >= volume.size || self.clients.open_at(*id, cell).is_some() {
+            return;
+        }
+        let write = match self.random.random_range(0..8) {
+            0..5 => Some(self.step + 1),
+            5 => (self.clients.content(*id)[cell] != 0).then_some(0),
+            _ => None,
+        };
+        self.clients.begin(*id, cell, write.filter(|_| volume.origin.is_none()), self.step + 1);
+    }
+
+    pub(super) fn read_everything(&mut self) {
+        for id in self.leader.volumes.keys() {
+            (0..CELLS).for_each(|cell| self.clients.begin(*id, cell, None, self.step));
+        }
+    }
+
+    /// Sends some of the unsent operations, each routed by a map that may be stale.
+    pub(super) fn send_io(&mut self) {
+        let low_water = OperationId(self.clients.operations.keys().next().copied().unwrap_or(0));
+        for (id, operation) in self.clients.operations.iter_mut().filter(|(_, operation)| operation.at.is_none()) {
+            let odds = if operation.has_run && self.step < STEPS { 300 } else { 8 };
+            if operation.issued != self.step && !self.random.random_ratio(1, odds) {
+                continue;
+            }
+            let map = &self.nodes.all[self.random.random_range(0..NODES)].worker.env.map;
+            let Some(volume) = map.volumes.get(&operation.volume) else { continue };
+            let (index, offset) = locate(ByteOffset(offset_of(operation.cell)));
+            let config = &map.pgs[&map.pg_of(volume, index).unwrap()];
+            let chunk = ChunkId { vtree: volume.vtree, layer: volume.layer, index };
+            let io = IoHeader {
+                session: SessionId(1),
+                session_sequence: 1,
+                volume: volume.id,
+                pg: config.pg,
+                epoch: config.epoch,
+                chunk,
+                offset,
+                length: BLOCK_SIZE,
+            };
+            let node = config.primary.unwrap().0 as usize - 1;
+            operation.at =
+                admit(&mut self.nodes.all[node].worker, io, (OperationId(*id), low_water), operation).map(|()| node);
+        }
+    }
+
+    pub(super) fn on_reply(&mut self, frame: &SentFrame) -> CheckResult {
+        let Some(operation) = self.clients.operations.remove(&frame.request_id) else { return Ok(()) };
+        let Operation { volume, cell, value, issued, .. } = operation;
+        match frame.kind {
+            FrameKind::Refusal => {
+                _ = self.clients.operations.insert(frame.request_id, Operation { at: None, ..operation })
+            }
+            FrameKind::ReadReply if value_of(&frame.payload) != value => {
+                return Err(format!("block {cell} of volume {volume} reads {}, not {value}", value_of(&frame.payload)));
+            }
+            FrameKind::WriteReply if !operation.has_run => {
+                self.clients.history(volume, cell).push(Written { value, issued, acknowledged: self.step });
+                if self.random.random_ratio(1, 6) {
+                    self.clients
+                        .operations
+                        .insert(frame.request_id, Operation { at: None, has_run: true, ..operation });
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn view_of(&self, volume: Volume) -> View {
+        self.leader.trees.get(&volume.tree).cloned().unwrap_or_default().view(volume.head)
+    }
+
+    /// Returns a cell's chunk stack and block, and the nodes that store it.
+    fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, [usize; 2]) {
+        let (index, offset) = locate(ByteOffset(offset_of(cell)));
+        let group = pg_of(volume.tree, index, self.leader.pgs.len() as u32);
+        let stack = ChunkId { vtree: volume.tree, layer: LayerId(0), index };
+        (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.pgs[group.0 as usize].1)
+    }
+
+    /// Reads a volume's content from the stores. Fails if the two replicas differ (L7).
+    pub(super) fn stored(&mut self, volume: Volume) -> Result<Content, String> {
+        let (view, mut content) = (self.view_of(volume), [0; CELLS]);
+        for (cell, value) in content.iter_mut().enumerate() {
+            let (stack, block, nodes) = self.locate(volume, cell);
+            let reads = nodes.map(|node| self.nodes.all[node].worker.store.read_through(&view, stack, block));
+            let [one, other] = reads.map(|read| value_of(&read.now_or_never().unwrap().unwrap().data));
+            if one != other {
+                return Err(format!("the copies of block {cell} of {volume:?} have {one} and {other}"));
+            }
+            *value = one;
+        }
+        Ok(content)
+    }
+
+    /// Returns whether all merging is finished and each volume's usage accounting matches the model.
+    pub(super) fn is_merged_and_counted(&self) -> bool {
+        let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.env.counters.usage.borrow()).collect();
+        let is_right = |id: &VolumeId| {
+            let written = self.clients.content(*id).iter().filter(|value| **value != 0).count();
+            counts.iter().filter_map(|count| count.volumes.get(&id.0)).sum::<u64>() == written as u64
+        };
+        counts.iter().all(|count| count.revision == self.leader.map.revision.0)
+            && counts.iter().flat_map(|count| count.trees.values()).all(|tree| tree.unmerged_chunks == 0)
+            && self.leader.volumes.keys().all(is_right)
+    }
+
+    /// Checks that both replicas have the model's content, and that diffs between volumes of a tree list the right
+    /// blocks.
+    pub(super) fn check_stores(&mut self) -> CheckResult {
+        for (id, volume) in self.leader.volumes.clone() {
+            let (stored, content) = (self.stored(volume)?, self.clients.content(id));
+            if stored != content {
+                return Err(format!("the stores have {stored:?} of volume {id}, not {content:?}"));
+            }
+            let relatives = self.leader.volumes.iter().filter(|(_, other)| other.tree == volume.tree);
+            for ((other, base), cell) in relatives.flat_map(|other| (0..CELLS).map(move |cell| (other, cell))) {
+                let (stack, block, nodes) = self.locate(volume, cell);
+                let stack = self.nodes.all[nodes[0]].worker.store.stack(stack);
+                let differences =
+                    stack.map_or(0, |stack| stack.differences(&self.view_of(volume), &self.view_of(*base))[0]);
+                let (is_listed, differs) =
+                    (differences >> block.first() & 1 == 1, content[cell] != self.clients.content(*other)[cell]);
+                // A volume move may rewrite the first block of a chunk.
+                if is_listed != differs && (differs || block.first() > 0) {
+                    return Err(format!(
+                        "block {cell} of volumes {id} and {other}: differs {differs}, listed {is_listed}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn value_of(block: &[u8]) -> u64 {
+    block.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+}
+
+/// Does what `ClientIo::on_frame` does, without a session. Returns `None` if the request is refused.
+fn admit(
+    worker: &mut Worker,
+    io: IoHeader,
+    (id, low_water): (OperationId, OperationId),
+    operation: &Operation,
+) -> Option<()> {
+    let token = Token { sdc: SDC, volume: io.volume, expires: LogTime(u64::MAX), ..test_authority().token().clone() };
+    let (cluster, process, now) = (token.cluster, token.process, worker.env.auth_context());
+    let authorization = Authorization::new(token, cluster, SDC, process, io.volume, now).ok()?;
+    let (intent, kind) =
+        if operation.writes { (IoIntent::Write, RequestKind::Write) } else { (IoIntent::Read, RequestKind::Read) };
+    authorization.check_io(&io, intent, now).ok()?;
+    let extent = Extent { offset: io.offset, length: io.length };
+    let request = worker.requests.add(PendingRequest {
+        connection: CLIENT,
+        frame_request_id: id.0,
+        sdc: SDC,
+        volume: io.volume,
+        pg: io.pg,
+        extent,
+        kind,
+        admitted_at: MonotonicTime::now(),
+        reserved_chunk: None,
+        authorization: Some(authorization),
+        recalled: false,
+        span: RequestSpan::default(),
+    });
+    let data = || Payload::computed(operation.value.to_le_bytes().repeat(BLOCK_SIZE as usize / 8).into());
+    let write = operation.writes.then(|| ClientWrite {
+        request,
+        epoch: io.epoch,
+        client: ClientKey { sdc: SDC, volume: io.volume },
+        operation: id,
+        low_water,
+        chunk: io.chunk,
+        head: Head::default(),
+        extent,
+        kind: if operation.value == 0 { WriteKind::Zeroes } else { WriteKind::Data(data()) },
+        merge: false,
+        creates_chunk: false,
+        spare: false,
+        fua: false,
+        trace: None,
+    });
+    let (_, requests, mut cx) = worker.client_io();
+    requests.submit(&mut cx, request, AdmittedRequest { io, write });
+    worker.finish_iteration();
+    Some(())
+}

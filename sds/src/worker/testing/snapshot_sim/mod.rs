@@ -1,0 +1,239 @@
+//! Simulates three real data threads without their event loops, sockets and clocks, driven by a model of the MDM leader
+//! ([`mdm_leader`]) and by clients that check what they read ([`clients`]). Gates, heads, replication cores, stores,
+//! merging and moves are the real code.
+//!
+//! A seed generates writes, trims and reads; multi-volume snapshots, clones, deletions, restores, shrinks, growth and
+//! moves; and faults: late maps, late and duplicate orders, lost replies, primary changes, PG splits and power losses.
+//! `PFLEX_SEED` runs one seed, and `LAYERS_SEEDS` sets how many to run. Hash table order differs between runs, so a
+//! seed reproduces a failure often but not always.
+
+mod clients;
+mod mdm_leader;
+mod nodes;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pflex_proto::frame::FrameKind;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use self::{
+    clients::Clients,
+    mdm_leader::Leader,
+    nodes::{NODES, Nodes},
+};
+use crate::admission::ConnectionId;
+
+const STEPS: u64 = 4_000;
+/// Fault-free steps within which all work must finish.
+const CALM_STEPS: u64 = 20_000;
+/// Seeds are not exactly reproducible, so a test that needs some event tries seeds until it occurs, up to this many.
+const MAX_SEEDS: u64 = 1_000;
+
+/// A frame that a worker would have sent.
+#[derive(Clone, Debug)]
+pub(crate) struct SentFrame {
+    pub(crate) connection: ConnectionId,
+    pub(crate) kind: FrameKind,
+    pub(crate) request_id: u64,
+    pub(crate) body: Vec<u8>,
+    pub(crate) payload: Bytes,
+}
+
+/// An injected bug that disables one rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Bug {
+    /// L1: each gate opens as soon as it has closed.
+    NoGate,
+    /// L2: a device whose map is behind counts as closed.
+    NoPrepare,
+    /// L3: a gate that timed out counts as having stayed closed.
+    ExpiredGateCounts,
+    /// L4: an attempt outlives a change of a primary.
+    NeverVoid,
+    /// L5: after a change of a primary, devices write the old layer again.
+    HeadMovesBack,
+    /// L6: writes that wait in a core keep their layer.
+    NoRecall,
+    /// L7: the barrier ends without waiting for the other replicas.
+    NoSettle,
+    /// L15: IO goes on during a restore or a shrink.
+    NoHold,
+    /// L16: a move's round ends as soon as one device has copied its part.
+    RoundEndsEarly,
+    /// L17: a move leaves operation ids behind.
+    OperationsNotMoved,
+}
+
+/// The kind of event that a seed favours. Uniform choices would seldom reach the schedules that break a rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Focus {
+    Nothing,
+    LateOrders,
+    Failovers,
+    Reshaping,
+    Moves,
+}
+
+impl Focus {
+    const fn of(seed: u64) -> Self {
+        [Self::Nothing, Self::LateOrders, Self::Failovers, Self::Reshaping, Self::Moves][(seed % 5) as usize]
+    }
+}
+
+/// The result of a check by a client or of the stores; the error describes the violation.
+type CheckResult = Result<(), String>;
+
+struct World {
+    random: ChaCha8Rng,
+    bug: Option<Bug>,
+    focus: Focus,
+    step: u64,
+    nodes: Nodes,
+    leader: Leader,
+    clients: Clients,
+    /// The node that is currently scheduled only rarely.
+    slow: Option<usize>,
+}
+
+impl World {
+    async fn run_scenario(&mut self) -> CheckResult {
+        self.leader.publish(&self.nodes, self.bug);
+        while self.step < STEPS {
+            self.inject_fault();
+            self.advance().await?;
+        }
+        if self.bug.is_some() {
+            // An injected bug must be detected while the clients are active.
+            return Ok(());
+        }
+        self.slow = None;
+        self.run_without_faults(|world| world.leader.is_idle()).await?;
+        self.grow_all();
+        self.run_without_faults(|world| world.clients.is_idle()).await?;
+        self.read_everything();
+        self.run_without_faults(|world| world.clients.is_idle()).await?;
+        self.run_without_faults(Self::is_merged_and_counted).await?;
+        self.run_without_faults(Self::is_drained_and_confirmed).await?;
+        self.check_stores()
+    }
+
+    /// S20: a request that is never answered would keep its device from confirming any map after a revocation.
+    fn is_drained_and_confirmed(&self) -> bool {
+        let mut workers = self.nodes.all.iter().map(|node| &node.worker);
+        workers.all(|worker| {
+            worker.requests.pending().ids().len() == 0 && worker.env.counters.confirmed() == self.leader.map.revision
+        })
+    }
+
+    fn inject_fault(&mut self) {
+        match self.random.random_range(0..2_000) {
+            0..800 => self.begin_io(),
+            800..980 => self.begin_command(),
+            980..1_010 => self.slow = Some(self.random.random_range(0..2 * NODES)).filter(|node| *node < NODES),
+            1_010..1_014 => self.move_random_primary(),
+            1_100..1_170 if self.focus == Focus::Failovers && self.leader.has_closed() => self.move_random_primary(),
+            1_020..1_030 => self.nodes.advance_time(Duration::from_millis(41)),
+            1_030 if !self.leader.writeback => self.cut_power(),
+            1_031 => self.split_pgs(),
+            _ => {}
+        }
+    }
+
+    fn move_random_primary(&mut self) {
+        let group = self.random.random_range(0..self.leader.pgs.len());
+        self.move_primary(group);
+    }
+
+    /// Runs one step: a random node does some of its work, then the clients and the leader react.
+    async fn advance(&mut self) -> CheckResult {
+        self.step += 1;
+        self.nodes.advance_time(Duration::from_micros(200));
+        let node = self.random.random_range(0..NODES);
+        if self.slow != Some(node) || self.random.random_ratio(1, 12) {
+            self.run_node(node).await;
+        }
+        self.send_io();
+        self.route_frames()?;
+        self.step_leader()
+    }
+
+    async fn run_without_faults(&mut self, is_done: impl Fn(&Self) -> bool) -> CheckResult {
+        for _ in 0..CALM_STEPS {
+            if is_done(self) {
+                return Ok(());
+            }
+            self.nodes.advance_time(Duration::from_micros(500));
+            self.advance().await?;
+        }
+        Err(format!("it does not come to rest: {:?} {:?}", self.leader, self.clients))
+    }
+}
+
+/// Runs one seed. Returns the names of the commands that the leader finished.
+fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
+    println!("PFLEX_SEED={seed}");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, async {
+        let (nodes, leader) = (Nodes::new(bug), Leader::new(seed % 3 == 2));
+        let random = ChaCha8Rng::seed_from_u64(seed);
+        let mut world = World {
+            random,
+            bug,
+            focus: Focus::of(seed),
+            step: 0,
+            nodes,
+            leader,
+            clients: Clients::default(),
+            slow: None,
+        };
+        let lived = world.run_scenario().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
+        lived.map(|()| world.leader.finished)
+    })
+}
+
+#[test]
+fn volumes_match_their_model_under_all_faults() {
+    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
+    if let Some(seed) = pflex_proto::testing::seed_from_env() {
+        run(seed, None).unwrap();
+        return;
+    }
+    let least = number("LAYERS_SEEDS").unwrap_or(15);
+    let mut finished: Vec<_> = (0..least).flat_map(|seed| run(seed, None).unwrap()).collect();
+    let mut further = least..MAX_SEEDS;
+    for what in ["snapshot", "clone", "delete", "restore", "shrink", "refused shrink", "move"] {
+        while !finished.contains(&what)
+            && let Some(seed) = further.next()
+        {
+            finished.extend(run(seed, None).unwrap());
+        }
+        let count = finished.iter().filter(|one| **one == what).count();
+        println!("{what}: {count}");
+        assert!(count > 0, "no {what} came to an end");
+    }
+}
+
+#[test]
+fn each_injected_bug_is_detected() {
+    let bugs = [
+        (Bug::NoGate, Focus::LateOrders),
+        (Bug::NoPrepare, Focus::LateOrders),
+        (Bug::ExpiredGateCounts, Focus::LateOrders),
+        (Bug::NeverVoid, Focus::Failovers),
+        (Bug::HeadMovesBack, Focus::Failovers),
+        (Bug::NoRecall, Focus::Nothing),
+        (Bug::NoSettle, Focus::Nothing),
+        (Bug::NoHold, Focus::Reshaping),
+        (Bug::RoundEndsEarly, Focus::Moves),
+        (Bug::OperationsNotMoved, Focus::Moves),
+    ];
+    let is_missed = |(bug, focus): &(Bug, Focus)| {
+        let found =
+            (0..MAX_SEEDS).filter(|seed| Focus::of(*seed) == *focus).find_map(|seed| run(seed, Some(*bug)).err());
+        println!("{bug:?}: {found:?}");
+        found.is_none()
+    };
+    assert_eq!(bugs.into_iter().filter(is_missed).collect::<Vec<_>>(), []);
+}

@@ -1,0 +1,142 @@
+//! This device's part in volume moves, which copy volumes into a new layer tree.
+//!
+//! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round ([`round`]) and sends
+//! the round's layers to the primaries of the target tree ([`source`]). As a primary in the target tree, it orders the
+//! blocks like any write ([`target`]).
+//!
+//! No progress is persisted. Closed layers never change (L16), so a PG's next primary simply copies them again.
+
+mod round;
+mod source;
+pub(super) mod target;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use pflex_proto::{
+    data::IoHeader,
+    ids::{PgId, VolumeId, VtreeId},
+    tree::Move,
+};
+
+use self::{round::MoveRound, source::Piece};
+use crate::{
+    replication::RequestId,
+    store::Store,
+    worker::{
+        io::submit_and_reply::Requests, network::connection_table::Connections, peers::links::Links,
+        pg::table::PgTable, pg_split::PgSplit, shared_env::Env, snapshot::head_layers::HeadLayers,
+    },
+};
+
+/// What the sending side of a volume move may touch.
+pub(super) struct MoveContext<'a> {
+    pub(super) env: &'a Env,
+    pub(super) store: &'a Store,
+    pub(super) heads: &'a HeadLayers,
+    pub(super) pgs: &'a mut PgTable,
+    pub(super) links: &'a mut Links,
+    pub(super) connections: &'a mut Connections,
+    /// Allocates the request ids of reads.
+    pub(super) requests: &'a mut Requests,
+}
+
+/// The volume moves that involve this device.
+#[derive(Debug, Default)]
+pub(super) struct VolumeMoves {
+    /// The moves out of this device's pool, by source tree.
+    outgoing: BTreeMap<VtreeId, MoveRound>,
+    /// The pieces of outgoing moves that are in flight: being read here or written at the target.
+    pieces: HashMap<RequestId, Piece>,
+    /// The moves into this device's pool, by target tree.
+    incoming: BTreeMap<VtreeId, Move>,
+    /// Set when an event may allow more copying.
+    has_work: bool,
+}
+
+impl VolumeMoves {
+    /// Returns whether the event loop should run again without waiting.
+    pub(super) const fn has_work(&self) -> bool {
+        self.has_work
+    }
+
+    /// Returns whether a client write may proceed; `false` if it is throttled to let a move catch up.
+    pub(super) fn admits_write(&mut self, io: &IoHeader) -> bool {
+        self.outgoing.get_mut(&io.chunk.vtree).is_none_or(|round| round.admits_write(io))
+    }
+
+    /// Stops copying a PG whose primary is no longer here, because the local replica may be deleted in mid-scan.
+    pub(super) fn on_primary_lost(&mut self, pg: PgId) {
+        self.outgoing.values_mut().for_each(|round| round.abandon_pg(pg));
+    }
+
+    /// Updates the moves from the map that was just put in force. Returns the pseudo volumes of the incoming moves
+    /// that have ended.
+    pub(super) fn follow_map(&mut self, env: &Env, heads: &HeadLayers) -> BTreeSet<VolumeId> {
+        let map = heads.map();
+        let pool = map.devices.get(&env.own.device).and_then(|device| map.pools.get(&device.pool?));
+        let mut before = std::mem::take(&mut self.outgoing);
+        let was_incoming = std::mem::take(&mut self.incoming);
+        for ((tree, moving), pool) in map.moves().filter_map(|found| Some((found, pool?))) {
+            if moving.to_pool == pool.id {
+                self.incoming.insert(moving.to_tree, moving.clone());
+            }
+            if tree.pool == pool.id {
+                self.outgoing
+                    .insert(tree.id, MoveRound::from_map(before.remove(&tree.id), tree, moving, pool.pg_count));
+            }
+        }
+        was_incoming.keys().filter(|tree| !self.incoming.contains_key(tree)).map(|tree| VolumeId(tree.0)).collect()
+    }
+
+    /// Drops the pieces of rounds that have ended, and dials the devices of the target pools.
+    pub(super) fn retarget(&mut self, heads: &HeadLayers, links: &mut Links, connections: &mut Connections) {
+        let map = heads.map();
+        let VolumeMoves { outgoing, pieces, .. } = self;
+        pieces.retain(|request, piece| {
+            outgoing.get(&piece.stack.vtree).is_some_and(|round| round.is_in_flight(piece.stack, *request))
+        });
+        let pools: BTreeSet<_> = outgoing.values().map(|round| round.moving.to_pool).collect();
+        let targets = map.devices.values().filter(|device| device.pool.is_some_and(|pool| pools.contains(&pool)));
+        let targets =
+            targets.filter_map(|device| Some((device.id, (device.sds, map.sds.get(&device.sds)?.data.clone()?))));
+        for unused in links.dial_targets(&targets.collect()) {
+            links.close_target(connections, unused);
+        }
+        self.has_work = true;
+    }
+
+    /// Times out unanswered pieces and retries failed steps. Runs every tick.
+    pub(super) fn tick(&mut self, env: &Env) {
+        let now = env.time();
+        let late = self.pieces.iter().filter(|(_, piece)| piece.deadline <= now);
+        for request in late.map(|(request, _)| *request).collect::<Vec<_>>() {
+            self.on_copied(env, request, Err("a server of the target pool did not answer in time".to_owned()));
+        }
+        self.outgoing.values_mut().for_each(MoveRound::tick);
+        self.has_work |= !self.outgoing.is_empty();
+    }
+
+    /// Copies more data if an event may have allowed it. Returns `false` if there was no such event.
+    pub(super) fn advance(&mut self, cx: &mut MoveContext<'_>, split: &PgSplit) -> bool {
+        if !std::mem::take(&mut self.has_work) {
+            return false;
+        }
+        // Chunk stacks change their PG during a PG split, so wait; the round restarts afterwards.
+        let trees = self.outgoing.keys().filter(|_| !split.is_pending());
+        for tree in trees.copied().collect::<Vec<_>>() {
+            self.copy_more(cx, tree);
+        }
+        true
+    }
+
+    /// Returns whether any move throttles client writes.
+    pub(super) fn throttles_writes(&self) -> bool {
+        self.outgoing.values().any(MoveRound::throttles_writes)
+    }
+
+    /// Publishes the progress for the MDM leader.
+    pub(super) fn publish(&self, env: &Env) {
+        let progress: Vec<_> = self.outgoing.values().map(MoveRound::progress).collect();
+        env.counters.layers.send_if_modified(|layers| std::mem::replace(&mut layers.moves, progress) != layers.moves);
+    }
+}

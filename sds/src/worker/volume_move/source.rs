@@ -1,0 +1,284 @@
+//! The sending side of a volume move: lists chunk stacks, reads their layers, and sends them to the target tree's
+//! primaries.
+//!
+//! Blocks are read through the PG's replication core like client reads, so an unreadable block is first repaired from
+//! another replica (S13).
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use pflex_common::frame_io::Frame;
+use pflex_proto::{
+    data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
+    frame::FrameKind,
+    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
+    ids::{ChunkId, LayerId, OperationId, PgId, VtreeId},
+    tree::{LayerResolution, Tree, View},
+};
+
+use super::round::{CopyStep, MoveRound, NO_SPACE};
+use crate::{
+    payload::Payload,
+    replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
+    store::Store,
+    worker::{
+        io::submit_and_reply::is_zeros,
+        network::{connection_table::Connections, connection_tasks::MAX_UNSENT_BYTES},
+        peers::links::Links,
+        pg::table::PgTable,
+        shared_env::Env,
+        snapshot::head_layers::HeadLayers,
+        volume_move::{MoveContext, VolumeMoves},
+    },
+};
+
+/// Maximum number of chunk stacks in flight per move.
+const MAX_JOBS: usize = 64;
+/// No step starts while all moves together have this many bytes or pieces in flight. Applications share the disks and
+/// links, and a PG accepts 256 concurrent writes, which one step can use up if data and zeros alternate.
+const MAX_BYTES: u32 = 4 << 20;
+const MAX_PIECES: usize = 64;
+/// Chunk stacks listed per loop iteration.
+const LISTED_PER_ITERATION: usize = 2048;
+/// Timeout after which an unanswered piece is sent again.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An in-flight run of adjacent blocks of one layer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Piece {
+    /// The chunk stack in the source tree.
+    pub(super) stack: ChunkId,
+    pub(super) deadline: Time,
+    step: CopyStep,
+    extent: Extent,
+}
+
+impl VolumeMoves {
+    /// Continues the current round of the move out of `tree`.
+    pub(super) fn copy_more(&mut self, cx: &mut MoveContext<'_>, tree: VtreeId) {
+        let Some(mut round) = self.outgoing.remove(&tree) else { return };
+        if round.pgs.is_empty() {
+            begin_listing(cx.env, cx.heads, cx.pgs, tree, &mut round);
+        }
+        round.jobs.retain(|_, job| !job.steps.is_empty());
+        self.list_stacks(cx.store, &mut round);
+        let zeros = self.begin_steps(cx, &mut round);
+        if round.next.is_none() && round.jobs.is_empty() {
+            round.done.append(&mut round.pgs);
+        }
+        self.outgoing.insert(tree, round);
+        for request in zeros {
+            self.send_piece(cx.env, cx.links, cx.connections, request, None);
+        }
+    }
+
+    fn list_stacks(&mut self, store: &Store, round: &mut MoveRound) {
+        let Some(first) = round.next.take() else { return };
+        for (listed, stack) in store.stacks_of_tree(first).enumerate() {
+            if round.jobs.len() >= MAX_JOBS || listed >= LISTED_PER_ITERATION {
+                round.next = Some(stack.id);
+                self.has_work |= listed >= LISTED_PER_ITERATION;
+                return;
+            }
+            let copied = |layer| match round.part.resolve(layer) {
+                LayerResolution::Live(living) => round.moving.copying.contains(&living).then_some(living),
+                LayerResolution::Unreferenced | LayerResolution::Newer => None,
+            };
+            if round.pgs.contains(&stack.pg) {
+                for layer in stack.layers().filter_map(copied).collect::<BTreeSet<LayerId>>() {
+                    round.add(stack.pg, stack.id, CopyStep::Layer(layer));
+                }
+            }
+        }
+    }
+
+    /// Starts the next step of each chunk stack that is ready. Returns the pieces of zeros, which need no read.
+    fn begin_steps(&mut self, cx: &mut MoveContext<'_>, round: &mut MoveRound) -> Vec<RequestId> {
+        let (now, mut zeros) = (cx.env.time(), Vec::new());
+        let mut bytes: u32 = self.pieces.values().map(|piece| piece.extent.length).sum();
+        for (stack, job) in round.jobs.iter_mut().filter(|(_, job)| job.in_flight.is_empty() && job.not_before <= now) {
+            if bytes >= MAX_BYTES || self.pieces.len() >= MAX_PIECES {
+                break;
+            }
+            let epoch = cx.pgs.get(&job.pg).and_then(|replica| replica.core.epoch());
+            let (Some(step), Some(epoch)) = (job.steps.front().copied(), epoch) else { continue };
+            for (extent, view) in pieces_of(cx.store, &round.part, *stack, step) {
+                let request = cx.requests.next_id();
+                job.in_flight.insert(request);
+                bytes += extent.length;
+                self.pieces.insert(request, Piece { stack: *stack, deadline: now.plus(PIECE_TIMEOUT), step, extent });
+                let Some(view) = view else {
+                    zeros.push(request);
+                    continue;
+                };
+                let read =
+                    ClientRead { request, epoch, chunk: *stack, head: Head::layered(step.layer(), view), extent };
+                cx.pgs.push(job.pg, Event::Read(read));
+            }
+            if job.in_flight.is_empty() {
+                // Everything that the layer had in this chunk stack is hidden or was trimmed.
+                job.steps.pop_front();
+                self.has_work = true;
+            }
+        }
+        zeros
+    }
+
+    /// Handles the replication core's result for the read of a piece.
+    pub(in crate::worker) fn on_piece_read(
+        &mut self,
+        env: &Env,
+        links: &mut Links,
+        connections: &mut Connections,
+        request: RequestId,
+        outcome: Outcome<Payload>,
+    ) {
+        let Some(Piece { stack, step, .. }) = self.pieces.get(&request).copied() else { return };
+        match outcome {
+            Outcome::Read { data } if matches!(step, CopyStep::TransferOperation(..)) && is_zeros(&data) => {
+                self.send_piece(env, links, connections, request, None)
+            }
+            Outcome::Read { data } => self.send_piece(env, links, connections, request, Some(data)),
+            Outcome::Refused(refusal) => {
+                self.on_copied(env, request, Err(format!("cannot read chunk {stack}: {refusal}")))
+            }
+            Outcome::Written { .. } | Outcome::Flushed { .. } => {}
+        }
+    }
+
+    fn send_piece(
+        &mut self,
+        env: &Env,
+        links: &mut Links,
+        connections: &mut Connections,
+        request: RequestId,
+        data: Option<Payload>,
+    ) {
+        let Some(Piece { stack, step, extent, .. }) = self.pieces.get(&request).copied() else { return };
+        let Some(moving) = self.outgoing.get(&stack.vtree).map(|round| &round.moving) else { return };
+        let chunk = ChunkId { vtree: moving.to_tree, layer: step.layer(), index: stack.index };
+        let pg_count = env.map.pools.get(&moving.to_pool).map_or(1, |pool| pool.pg_count);
+        let pg = PgId { pool: moving.to_pool, index: pg_of(chunk.vtree, chunk.index, pg_count) };
+        let route = env.map.pgs.get(&pg).and_then(|config| Some((config.epoch, links.target(config.primary?)?)));
+        let Some((epoch, link)) = route else {
+            return self.on_copied(env, request, Err(format!("the primary of placement group {pg} is unreachable")));
+        };
+        let executed = match step {
+            CopyStep::Layer(_) => None,
+            CopyStep::TransferOperation(write, _) => Some(write),
+        };
+        let (checksums, payload) = data.map_or((Vec::new(), Bytes::new()), |data| (data.checksums.to_vec(), data.data));
+        let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
+        connections.push(link, FrameKind::Copy, request.0, &copy, payload);
+        // Unanswered pieces are resent, and would pile up if the target has stopped reading.
+        if connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
+            links.close_target(connections, link);
+        }
+    }
+
+    /// Handles a reply from a primary of the target tree.
+    pub(in crate::worker) fn on_target_frame(&mut self, env: &Env, frame: &Frame) {
+        let why =
+            |refusal: Refusal| if refusal.code == RefusalCode::NoSpace { NO_SPACE.to_owned() } else { refusal.why };
+        let outcome = if frame.header.kind == FrameKind::WriteReply {
+            Ok(())
+        } else {
+            Err(frame.message::<Refusal>().map_or_else(|error| error.to_string(), why))
+        };
+        self.on_copied(env, RequestId(frame.header.request_id), outcome);
+    }
+
+    /// Records that a piece is durable in the target tree, or has failed.
+    pub(in crate::worker) fn on_copied(&mut self, env: &Env, request: RequestId, outcome: Result<(), String>) {
+        let Some(Piece { stack, extent, .. }) = self.pieces.remove(&request) else { return };
+        let now = env.time();
+        if let Some(round) = self.outgoing.get_mut(&stack.vtree) {
+            round.record_outcome(stack, request, outcome.map(|()| extent.length), now);
+        }
+        self.has_work = true;
+    }
+}
+
+/// Starts listing the unfinished PGs whose primary is here.
+fn begin_listing(env: &Env, heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut MoveRound) {
+    let is_primary = |replica: &crate::worker::pg::local_replica::LocalReplica| {
+        replica.core.is_serving()
+            && replica.config.as_ref().is_some_and(|newest| newest.primary == Some(env.own.device))
+    };
+    let served = pgs.iter().filter(|(pg, replica)| is_primary(replica) && !round.done.contains(pg));
+    round.pgs = served.map(|(pg, _)| *pg).filter(|_| round.moving.round > 0).collect();
+    round.next = (!round.pgs.is_empty()).then_some(ChunkId { vtree: tree, ..ChunkId::default() });
+    if round.moving.last && round.next.is_some() {
+        list_operations(heads, pgs, tree, round);
+    }
+}
+
+/// Adds steps that transfer the ids of executed writes which clients may still resend (L17).
+fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut MoveRound) {
+    let map = heads.map();
+    let tables = round.pgs.iter().filter_map(|pg| Some((*pg, pgs.get(pg)?.core.operations())));
+    let tables: Vec<_> = tables.collect();
+    // A client's low-water mark applies to all PGs, and most of them have not seen the newest one.
+    let mut low_waters: HashMap<ClientKey, OperationId> = HashMap::new();
+    for (client, mark) in tables.iter().flat_map(|(_, table)| &table.low_waters) {
+        low_waters.entry(*client).and_modify(|known| *known = (*known).max(*mark)).or_insert(*mark);
+    }
+    let closed_layer = |volume| map.trees.get(&tree)?.layers.parent(map.volumes.get(&volume)?.layers.head);
+    for (pg, entry) in tables.iter().flat_map(|(pg, table)| table.entries.iter().map(move |entry| (*pg, entry))) {
+        let ClientKey { sdc, volume } = entry.client;
+        let low_water = low_waters.get(&entry.client).copied().unwrap_or_default();
+        // The entry may name an earlier tree of the volume, if a previous move left the chunk stack in the same PG.
+        let stack = ChunkId { vtree: tree, ..entry.chunk };
+        let is_here = pg_of(tree, stack.index, round.pg_count) == pg.index;
+        if is_here
+            && entry.operation >= low_water
+            && round.moving.volumes.contains(&volume)
+            && let Some(layer) = closed_layer(volume)
+        {
+            let write = ExecutedWrite { sdc, volume, operation: entry.operation, low_water };
+            round.add(pg, stack, CopyStep::TransferOperation(write, layer));
+        }
+    }
+}
+
+/// Returns the pieces of a step, each with the view to read it through, or `None` for zeros.
+fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Vec<(Extent, Option<Arc<View>>)> {
+    match step {
+        CopyStep::TransferOperation(_, layer) => {
+            vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]
+        }
+        CopyStep::Layer(layer) => {
+            let Some(sums) = store.sums(stack, part).into_iter().find(|sums| sums.layer == layer) else {
+                return Vec::new();
+            };
+            let view = Arc::new(part.layer_view(layer));
+            let data = bitmap_to_extents(&sums.written).into_iter().map(|extent| (extent, Some(Arc::clone(&view))));
+            data.chain(bitmap_to_extents(&sums.zeroed).into_iter().map(|extent| (extent, None))).collect()
+        }
+    }
+}
+
+impl CopyStep {
+    /// Returns the layer that the step writes.
+    const fn layer(self) -> LayerId {
+        let (Self::Layer(layer) | Self::TransferOperation(_, layer)) = self;
+        layer
+    }
+}
+
+/// Converts a block bitmap into extents of adjacent blocks.
+fn bitmap_to_extents(blocks: &[u64; BLOCK_WORDS]) -> Vec<Extent> {
+    let mut runs: Vec<Extent> = Vec::new();
+    for block in (0..BLOCKS_PER_CHUNK).filter(|block| blocks[*block as usize / 64] >> (block % 64) & 1 == 1) {
+        let offset = block * BLOCK_SIZE;
+        match runs.last_mut() {
+            Some(last) if last.offset + last.length == offset => last.length += BLOCK_SIZE,
+            Some(_) | None => runs.push(Extent { offset, length: BLOCK_SIZE }),
+        }
+    }
+    runs
+}

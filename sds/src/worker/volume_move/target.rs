@@ -1,0 +1,137 @@
+//! The receiving side of a volume move: blocks from a source primary are ordered and replicated like a client's write.
+//!
+//! These writes need no token. They come from a server, and are accepted only for a layer that a move is copying
+//! according to the map in force, in a tree that no volume reads yet.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pflex_common::{clock::MonotonicTime, frame_io::Frame};
+use pflex_proto::{
+    data::{CopyRequest, ExecutedWrite, RefusalCode},
+    frame::FrameKind,
+    geometry::pg_of,
+    ids::{ChunkId, LayerId, OperationId, PgId, VolumeId},
+};
+
+use crate::{
+    admission::ConnectionId,
+    payload::Payload,
+    replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
+    store::BlockRange,
+    worker::{
+        io::{
+            pending_requests::{PendingRequest, RequestKind},
+            submit_and_reply::{RequestContext, Requests},
+            trace_spans::RequestSpan,
+        },
+        network::connection_tasks::copied_if_small,
+        pg::table::PgTable,
+        shared_env::Env,
+        volume_move::VolumeMoves,
+    },
+};
+
+/// Handles a frame from a primary of the source tree.
+pub(in crate::worker) fn on_source_frame(
+    requests: &mut Requests,
+    cx: &mut RequestContext<'_>,
+    id: ConnectionId,
+    frame: &Frame,
+) {
+    match frame.message::<CopyRequest>() {
+        Ok(copy) if frame.header.kind == FrameKind::Copy => {
+            on_copy(requests, cx, id, frame.header.request_id, &copy, &frame.payload)
+        }
+        Ok(_) | Err(_) => {
+            tracing::warn!(kind = ?frame.header.kind, "closing a volume move link: unexpected frame");
+            cx.connections.close(id);
+        }
+    }
+}
+
+pub(in crate::worker) fn on_copy(
+    requests: &mut Requests,
+    cx: &mut RequestContext<'_>,
+    connection: ConnectionId,
+    frame_request_id: u64,
+    copy: &CopyRequest,
+    payload: &Bytes,
+) {
+    let (head, kind) =
+        match cx.moves.head_of_copy(cx.env, cx.pgs, copy).and_then(|head| Ok((head, verified_content(copy, payload)?)))
+        {
+            Ok(checked) => checked,
+            Err((code, why)) => return cx.connections.refuse(connection, frame_request_id, code, why.to_owned()),
+        };
+    // The target tree's id serves as a pseudo volume id; no real volume has that number.
+    let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
+    let extent = Extent { offset: copy.offset, length: copy.length };
+    let request = requests.add(PendingRequest {
+        connection,
+        frame_request_id,
+        sdc,
+        volume,
+        pg: copy.pg,
+        extent,
+        kind: RequestKind::Write,
+        admitted_at: MonotonicTime::now(),
+        reserved_chunk: None,
+        recalled: false,
+        authorization: None,
+        span: RequestSpan::default(),
+    });
+    let of_move = ExecutedWrite { sdc, volume, operation: OperationId(0), low_water: OperationId(0) };
+    let ExecutedWrite { sdc, volume, operation, low_water } = copy.executed.unwrap_or(of_move);
+    let write = ClientWrite {
+        request,
+        epoch: copy.epoch,
+        client: ClientKey { sdc, volume },
+        operation,
+        low_water,
+        chunk: ChunkId { layer: LayerId(0), ..copy.chunk },
+        head,
+        extent,
+        kind,
+        merge: false,
+        creates_chunk: false,
+        spare: false,
+        fua: true,
+        trace: None,
+    };
+    requests.submit_write(cx, copy.pg, write);
+}
+
+impl VolumeMoves {
+    fn head_of_copy(
+        &self,
+        env: &Env,
+        pgs: &PgTable,
+        CopyRequest { chunk, pg, .. }: &CopyRequest,
+    ) -> Result<Head, (RefusalCode, &'static str)> {
+        let moving = self.incoming.get(&chunk.vtree).filter(|moving| moving.copying.contains(&chunk.layer));
+        let Some((moving, tree)) = moving.zip(pgs.trees().get(&chunk.vtree)) else {
+            return Err((
+                RefusalCode::NotReady,
+                "this round of the move is not in the cluster map of a server of the target pool",
+            ));
+        };
+        let pool = env.map.pools.get(&moving.to_pool);
+        if pool.map(|pool| PgId { pool: pool.id, index: pg_of(chunk.vtree, chunk.index, pool.pg_count) }) != Some(*pg) {
+            return Err((RefusalCode::WrongEpoch, "the placement groups of the target pool were split"));
+        }
+        Ok(Head::layered(chunk.layer, Arc::new(tree.view(chunk.layer))))
+    }
+}
+
+fn verified_content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
+    if BlockRange::from_bytes(copy.offset, copy.length).is_none() {
+        return Err((RefusalCode::BadRange, "a volume move must copy whole blocks of one chunk"));
+    }
+    if copy.checksums.is_empty() && payload.is_empty() {
+        return Ok(WriteKind::Zeroes);
+    }
+    let data = (payload.len() == copy.length as usize).then(|| Payload::computed(copied_if_small(payload)));
+    let sound = data.filter(|data| *data.checksums == *copy.checksums);
+    sound.map(WriteKind::Data).ok_or((RefusalCode::BadChecksum, "checksum mismatch: the data was corrupted in transit"))
+}

@@ -1,0 +1,120 @@
+//! `pflex key`: manages the API keys with which programs authenticate.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use pflex_proto::pb::{CreateKeyRequest, DeleteKeyRequest, KeyRow, ListKeysRequest, users_client::UsersClient};
+
+use super::user::{RoleArg, role_name};
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        shared::{name_lookup::expect_one, watch_flags::ViewArgs},
+    },
+    confirm::{ConfirmArgs, run_confirmed},
+    error::Failure,
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Document, Record, Value},
+    units::{format_duration, parse_duration},
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// Create an API key. It is printed only once.
+    #[command(
+        after_help = "A program passes the key in the variable PFLEX_TOKEN, or as `authorization: Bearer KEY` in\n\
+                      gRPC metadata.\n\n\
+                      Examples:\n  \
+                      pflex key create nightly-backup --role operator --valid 90d -o name\n  \
+                      pflex key create grafana"
+    )]
+    Create {
+        name: String,
+        /// The key's role; it never exceeds the role of its creator.
+        #[arg(long, value_enum, default_value = "monitor")]
+        role: RoleArg,
+        /// How long the key is valid, like 12h or 90d [default: until it is deleted].
+        #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+        valid: Option<Duration>,
+        /// Succeed if a key with this name already exists. That key cannot be printed again.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// List the API keys.
+    #[command(after_help = "Example:\n  pflex key list")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Delete an API key. It is rejected from then on.
+    #[command(after_help = "Example:\n  pflex key delete nightly-backup --yes")]
+    Delete {
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let fresh = Freshness::Linearizable;
+    match verb {
+        Verb::Create { name, role, valid, if_not_exists } => {
+            if if_not_exists && let Some(key) = rows(&session, fresh).await?.iter().find(|key| key.name == name) {
+                return env.print(&Document::One(record(key)));
+            }
+            let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
+            let request =
+                CreateKeyRequest { request: None, name: name.clone(), role: role.to_proto().into(), valid_ms };
+            let key = change!(session, &format!("create key {name}"), UsersClient.create_key(request))?.key;
+            // `-o name` prints only the key, for use in a shell variable.
+            env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
+        }
+        Verb::List { view } => {
+            view.show(env, async || {
+                let keys = rows(&session, view.freshness()).await?;
+                Ok(Document::List("keys", keys.iter().map(record).collect()))
+            })
+            .await
+        }
+        Verb::Delete { name, confirm: args } => {
+            let found = rows(&session, fresh).await?.into_iter().filter(|key| key.name == name);
+            expect_one(found.collect(), "key", &name)?;
+            let (what, request) =
+                (format!("delete key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
+            let delete = async |session: &Session| change!(session, &what, UsersClient.delete_key(request));
+            if run_confirmed(&session, args, &format!("remove key {name}"), &name, delete).await?.is_some() {
+                eprintln!("key {name} is deleted");
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<KeyRow>, Failure> {
+    let request = ListKeysRequest { stale: fresh.is_stale() };
+    Ok(ask!(session, "list keys", fresh, UsersClient.list_keys(request))?.keys)
+}
+
+fn record(key: &KeyRow) -> Record {
+    let left = match key.valid_ms {
+        None => "until deleted".to_owned(),
+        Some(ms) => format_duration(Duration::from_millis(ms)),
+    };
+    Record::new(&key.name)
+        .column("name", "NAME", &key.name)
+        .column("role", "ROLE", role_name(key.role))
+        .column("user", "CREATED BY", &key.user)
+        .column("valid", "VALID FOR", left)
+        .hidden("valid_ms", key.valid_ms)
+        .wide("created_at", "CREATED", Value::Time(key.created_at_ms))
+}

@@ -1,0 +1,106 @@
+//! `pflex login`, `logout` and `whoami`.
+
+use pflex_common::mdm::MdmError;
+use pflex_proto::pb::{LoginRequest, LogoutRequest, WhoAmIReply, WhoAmIRequest, users_client::UsersClient};
+
+use super::user::role_name;
+use crate::{
+    cli::{CommandEnv, Target},
+    error::{Exit, Failure},
+    logins::{self, Login},
+    mdm_client::{Freshness, ask},
+    output::{Document, Record},
+    password::PasswordArgs,
+};
+
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "A login expires 12 hours after its last use. It is stored in ~/.config/pflex/logins.toml, which\n\
+                  only you can read. Programs use an API key instead (`pflex key create`), in the variable\n\
+                  PFLEX_TOKEN.\n\n\
+                  Examples:\n  pflex login alice\n  pflex login alice --password-stdin --mdm 10.0.0.1:8001"
+)]
+pub(crate) struct LoginArgs {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    /// Your user name in the cluster [default: $USER].
+    user: Option<String>,
+    #[command(flatten)]
+    password: PasswordArgs,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:\n  pflex logout\n  pflex logout --everywhere")]
+pub(crate) struct LogoutArgs {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    /// End all your logins, including those on other hosts.
+    #[arg(long)]
+    everywhere: bool,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Example:\n  pflex whoami -o json | jq -r .role")]
+pub(crate) struct WhoamiArgs {
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let here = || std::env::var("USER").ok().filter(|user| !user.is_empty());
+    let user = args
+        .user
+        .or_else(here)
+        .ok_or_else(|| Failure::new(Exit::Usage, "no user name given and USER is not set; run `pflex login NAME`"))?;
+    let password = args.password.ask(&user)?;
+    // Bypasses `ask!`, which would send the credentials of the previous login.
+    let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
+    let reply = session.mdm().read(session.call_timeouts(), |connection| {
+        let request = request.clone();
+        async move { UsersClient::new(connection).login(request).await }
+    });
+    let reply = reply.await.map_err(|error| failure(&format!("log in as {user}"), error))?;
+    logins::store(Login::new(&reply, session.mdm().members()))?;
+    eprintln!("logged in as {}, {}", reply.user, role_name(reply.role));
+    Ok(())
+}
+
+pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let members = session.mdm().members();
+    let Some(login) = logins::find(&members)? else {
+        return Err(Failure::new(Exit::NotFound, "you are not logged in to this cluster"));
+    };
+    let user = if args.everywhere { login.user.clone() } else { String::new() };
+    let request = LogoutRequest { refresh_token: login.refresh_token, user };
+    let reply = ask!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
+    // Forget the local login even if the request failed.
+    logins::forget(&members)?;
+    let ended = reply?.ended;
+    eprintln!("logged out{}", if ended > 1 { format!(" of {ended} sessions") } else { String::new() });
+    Ok(())
+}
+
+pub(crate) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let reply =
+        ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let WhoAmIReply { name, role, access_ms, open } = reply;
+    env.print(&Document::One(
+        Record::new(&name)
+            .column("name", "NAME", &name)
+            .column("role", "ROLE", role_name(role))
+            .column("cluster_open", "CLUSTER OPEN", open)
+            .hidden("access_ms", access_ms),
+    ))
+}
+
+fn failure(what: &str, error: MdmError) -> Failure {
+    match error {
+        MdmError::Refused(status) => Failure::status(what, *status),
+        MdmError::NoLeader { .. } | MdmError::Unknown { .. } => {
+            Failure::new(Exit::Unreachable, format!("{what}: {error}")).cause(error)
+        }
+    }
+}

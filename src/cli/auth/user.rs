@@ -1,0 +1,197 @@
+//! `pflex user`: manages users and their roles.
+
+use clap::{Subcommand, ValueEnum};
+use pflex_proto::{
+    auth::roles::Role,
+    pb::{
+        ChangeUserRequest, CreateUserRequest, DeleteUserRequest, ListUsersRequest, UserRole, UserRow, WhoAmIRequest,
+        users_client::UsersClient,
+    },
+};
+
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        shared::{name_lookup::expect_one, watch_flags::ViewArgs},
+    },
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Document, Record, Value},
+    password::PasswordArgs,
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+/// The role of a user or API key.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RoleArg {
+    /// Read everything except secrets.
+    Monitor,
+    /// Also manage volumes, clients, servers and devices.
+    Operator,
+    /// Also manage MDM members, settings, backups and users.
+    Admin,
+}
+
+impl RoleArg {
+    pub(crate) const fn to_proto(self) -> UserRole {
+        match self {
+            Self::Monitor => UserRole::Monitor,
+            Self::Operator => UserRole::Operator,
+            Self::Admin => UserRole::Admin,
+        }
+    }
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// Create a user.
+    #[command(after_help = "Examples:\n  pflex user create alice --role operator\n  \
+        pflex user create bob --role monitor --password-stdin")]
+    Create {
+        name: String,
+        /// The user's role.
+        #[arg(long, value_enum, default_value = "monitor")]
+        role: RoleArg,
+        #[command(flatten)]
+        password: PasswordArgs,
+        /// Succeed without changes if the user already exists.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// List the users.
+    #[command(after_help = "Example:\n  pflex user list")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a user.
+    #[command(after_help = "Example:\n  pflex user show alice")]
+    Show {
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Change a user's role, or disable the user. Ends the user's logins.
+    #[command(after_help = "Examples:\n  pflex user set alice --role admin\n  pflex user set bob --disabled true")]
+    Set {
+        name: String,
+        /// The user's role.
+        #[arg(long, value_enum)]
+        role: Option<RoleArg>,
+        /// Whether the user's password and API keys are rejected.
+        #[arg(long, value_name = "BOOL")]
+        disabled: Option<bool>,
+    },
+    /// Change your password or, as an administrator, any user's. Ends the user's logins.
+    #[command(after_help = "Example:\n  pflex user passwd alice")]
+    Passwd {
+        name: String,
+        #[command(flatten)]
+        password: PasswordArgs,
+    },
+    /// Delete a user, including their logins and API keys.
+    #[command(after_help = "Example:\n  pflex user delete bob --yes")]
+    Delete {
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let fresh = Freshness::Linearizable;
+    match verb {
+        Verb::Create { name, role, password, if_not_exists } => {
+            let exists = if_not_exists && rows(&session, fresh).await?.iter().any(|user| user.name == name);
+            if !exists {
+                let password = password.ask_new(&name)?;
+                let role = role.to_proto().into();
+                let request = CreateUserRequest { request: None, name: name.clone(), password, role };
+                change!(session, &format!("create user {name}"), UsersClient.create_user(request))?;
+            }
+            env.print(&fetch_document(&session, fresh, &name).await?)
+        }
+        Verb::List { view } => {
+            view.show(env, async || {
+                let users = rows(&session, view.freshness()).await?;
+                Ok(Document::List("users", users.iter().map(record).collect()))
+            })
+            .await
+        }
+        Verb::Show { name, view } => {
+            view.show(env, async || fetch_document(&session, view.freshness(), &name).await).await
+        }
+        Verb::Set { name, role, disabled } => {
+            if role.is_none() && disabled.is_none() {
+                return Err(Failure::new(Exit::Usage, "nothing to change").remedy("give --role or --disabled"));
+            }
+            let role = role.map(|role| role.to_proto().into());
+            let request = ChangeUserRequest { name: name.clone(), role, disabled, ..ChangeUserRequest::default() };
+            change!(session, &format!("change user {name}"), UsersClient.change_user(request))?;
+            env.print(&fetch_document(&session, fresh, &name).await?)
+        }
+        Verb::Passwd { name, password } => {
+            // Administrators do not need the old password; the cluster requires it from everyone else.
+            let old_password = if is_admin(&session).await? { String::new() } else { password.ask(&name)? };
+            let new = Some(password.ask_new(&name)?);
+            let request =
+                ChangeUserRequest { name: name.clone(), password: new, old_password, ..ChangeUserRequest::default() };
+            change!(session, &format!("change the password of {name}"), UsersClient.change_user(request))?;
+            eprintln!("user {name} has a new password; earlier logins have ended");
+            Ok(())
+        }
+        Verb::Delete { name, confirm: args } => {
+            fetch_document(&session, fresh, &name).await?;
+            let (what, action) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
+            let request = DeleteUserRequest { request: None, name: name.clone() };
+            let delete = async |session: &Session| change!(session, &what, UsersClient.delete_user(request));
+            if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
+                eprintln!("user {name} is deleted");
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn is_admin(session: &Session) -> Result<bool, Failure> {
+    let me =
+        ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    Ok(me.role() == UserRole::Admin)
+}
+
+async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<UserRow>, Failure> {
+    let request = ListUsersRequest { stale: fresh.is_stale() };
+    Ok(ask!(session, "list users", fresh, UsersClient.list_users(request))?.users)
+}
+
+async fn fetch_document(session: &Session, fresh: Freshness, name: &str) -> Result<Document, Failure> {
+    let found: Vec<UserRow> = rows(session, fresh).await?.into_iter().filter(|user| user.name == name).collect();
+    Ok(Document::One(record(&expect_one(found, "user", name)?)))
+}
+
+fn record(user: &UserRow) -> Record {
+    let time = |ms| if ms == 0 { Value::Null } else { Value::Time(ms) };
+    Record::new(&user.name)
+        .column("name", "NAME", &user.name)
+        .column("role", "ROLE", role_name(user.role))
+        .column("disabled", "DISABLED", user.disabled)
+        .column("last_login_at", "LAST LOGIN", time(user.last_login_at_ms))
+        .column("logins", "LOGINS", user.sessions)
+        .column("keys", "KEYS", user.keys)
+        .wide("created_at", "CREATED", time(user.created_at_ms))
+}
+
+/// The role's display name; `none` for a role that only a newer cluster knows.
+pub(crate) fn role_name(role: i32) -> &'static str {
+    UserRole::try_from(role).ok().and_then(Role::from_message).map_or("none", Role::label)
+}

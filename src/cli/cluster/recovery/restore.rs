@@ -1,0 +1,140 @@
+//! `pflex cluster restore` and `end-recovery`: recovers a cluster whose MDMs are lost from a backup (rule S19).
+
+use std::path::Path;
+
+use pflex_common::{
+    clock::wall_ms,
+    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE},
+};
+use pflex_mdm::{
+    certificate_authority::PublicKey,
+    daemon::{self, RestoreError, Restored},
+};
+use pflex_proto::pb::{EndRecoveryRequest, cluster_client::ClusterClient};
+
+use super::backup::{record, verify};
+use crate::{
+    cli::{
+        cluster::{CommandEnv, mdm_config::MdmFile},
+        volume::warn_without_data,
+    },
+    confirm::{ConfirmArgs, confirm_local, run_confirmed},
+    daemon::Certificates,
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, change},
+    output::{Document, Record},
+};
+
+/// Creates the store of the MDM configured in `config` from `backup`.
+pub(crate) async fn restore(env: &CommandEnv, backup: &Path, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
+    let what = format!("restore {}", backup.display());
+    let file = MdmFile::load(config)?;
+    let checked = verify(backup)?;
+    ensure_no_leader(&file, &what).await?;
+    if args.dry_run {
+        daemon::check_restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
+        eprintln!("the backup is valid; nothing was restored");
+        return env.print(&Document::One(record(backup, &checked)));
+    }
+    let cluster = file.resolved.cluster().to_string();
+    let action = format!(
+        "restore cluster {cluster} from revision {}, and discard later changes to users, schedules, labels and \
+             settings",
+        checked.head.revision
+    );
+    if !confirm_local(args, &action, &cluster)? {
+        return Ok(());
+    }
+    let restored = daemon::restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
+    finish(env, &file, config, &restored).await
+}
+
+pub(crate) async fn ensure_no_leader(file: &MdmFile, what: &str) -> Result<(), Failure> {
+    let Some(mdm) = file.find_member_with_leader().await else { return Ok(()) };
+    let why = format!("{what}: the cluster has a leader, according to the MDM at {mdm}; nothing was changed");
+    Err(Failure::new(Exit::Conflict, why)
+        .remedy("restore only when the quorum is lost; replace a single MDM with `pflex cluster replace-node`"))
+}
+
+pub(crate) fn failure(what: &str, error: RestoreError) -> Failure {
+    let exit = match &error {
+        RestoreError::Open { .. } => Exit::NotFound,
+        RestoreError::Backup { .. }
+        | RestoreError::OtherCluster { .. }
+        | RestoreError::ForeignCa { .. }
+        | RestoreError::Store(_) => Exit::Conflict,
+        RestoreError::State { .. } | RestoreError::Empty(_) | RestoreError::Randomness => Exit::Failed,
+    };
+    Failure::new(exit, format!("{what}: {error}")).cause(error)
+}
+
+/// Issues the restored MDM a certificate if it needs one, and prints the next steps.
+pub(crate) async fn finish(
+    env: &CommandEnv,
+    file: &MdmFile,
+    config: &Path,
+    restored: &Restored,
+) -> Result<(), Failure> {
+    // A backup has no CA key with which the MDM could renew an expired certificate.
+    let is_unusable =
+        |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
+    if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
+        replace_certificates(file, dir).await?;
+    }
+    eprintln!("restored; next: start the MDM with `pflex mdm --config {}`, start every server,", config.display());
+    eprintln!("run `pflex cluster end-recovery`, and add other MDMs with `pflex cluster add-node`");
+    let row = Record::new(restored.cluster.to_string())
+        .column("cluster_id", "CLUSTER", restored.cluster.to_string())
+        .column("generation", "GENERATION", restored.generation.get())
+        .column("backup_revision", "BACKUP REVISION", restored.backup_revision.get())
+        .column("store", "STORE", restored.store.to_string());
+    env.print(&Document::One(row))
+}
+
+/// Issues new certificates to an MDM whose own were lost with its store or have expired.
+async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure> {
+    let failed = |why: String| {
+        Failure::new(Exit::Failed, format!("create certificates in {}: {why}", dir.display()))
+            .remedy("empty the data directory and restore again")
+    };
+    let certificates = Certificates::at(dir.to_owned());
+    let key = PublicKey::from_bytes(certificates.load_or_create_key()?.public_key_raw());
+    let key = key.ok_or_else(|| failed("the existing private key has an unsupported type".to_owned()))?;
+    match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
+        None => eprintln!("put the certificate and key from your own authority into {}", dir.display()),
+        Some(given) => {
+            certificates.write(&given)?;
+            let authority = dir.join(CA_CERTIFICATE);
+            eprintln!(
+                "the cluster has a new authority: copy {} to every other process and restart it",
+                authority.display()
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Lets placement groups serve IO again, abandoning the metadata and data held only by the servers in `without`.
+pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
+    let session = env.session()?;
+    let (what, names) = ("end the recovery", without.join(", "));
+    let action = match without.as_slice() {
+        [] => what.to_owned(),
+        _ => format!("{what} and abandon the metadata and data held only by {names}"),
+    };
+    let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
+    let request = EndRecoveryRequest { request: None, without };
+    let end = async |session: &Session| change!(session, what, ClusterClient.end_recovery(request));
+    let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
+    eprintln!("recovery has ended; placement groups can serve IO again");
+    // The recovery has ended even if the status cannot be read.
+    let reasons = crate::cli::cluster::fetch_status(&session, Freshness::Linearizable)
+        .await
+        .map(|status| status.reasons)
+        .unwrap_or_default();
+    for reason in reasons.iter().filter(|reason| reason.severity == "critical") {
+        eprintln!("critical: {}: {}", reason.object, reason.why);
+    }
+    warn_without_data(reply.without_data.iter().map(String::as_str));
+    Ok(())
+}

@@ -1,0 +1,242 @@
+//! `pflex cluster upgrade-check`: checks whether the next host can be restarted with another release.
+//!
+//! Uses only RPCs that every release supports, so a new CLI can check an old cluster. [`run_checks`] is pure.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use pflex_mdm::command::release_versions::{LAST_UNRECORDED_VERSION, command_version_of};
+use pflex_proto::pb::{ClusterStatus, ComponentKind, Pool, admin_client::AdminClient};
+
+use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
+use crate::{
+    cli::shared::name_lookup::list_all,
+    error::{Exit, Failure},
+    mdm_client::{Freshness, ask},
+    output::{Document, Record},
+};
+
+const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// An MDM more than this many log entries behind is still catching up; a busy one always lags by a few.
+const MAX_LAG: u64 = 1_024;
+/// A message names at most this many objects and counts the rest.
+const MAX_NAMES: usize = 12;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct Args {
+    /// The release to upgrade or downgrade to [default: this program's release].
+    #[arg(long, value_name = "VERSION", value_parser = parse_release)]
+    to: Option<Release>,
+    /// Wait until nothing blocks the upgrade, for up to 10 minutes or --timeout.
+    #[arg(long)]
+    wait: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Release {
+    name: String,
+    command_version: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CheckOutcome {
+    Ok,
+    /// Informational; does not block the upgrade.
+    Note,
+    /// Blocks the upgrade until the cluster has recovered.
+    Wait,
+    /// Blocks the upgrade permanently.
+    Incompatible,
+}
+
+#[derive(Debug)]
+struct Finding {
+    check: &'static str,
+    outcome: CheckOutcome,
+    detail: String,
+}
+
+pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
+    let (session, fresh, started) = (env.session()?, Freshness::Linearizable, Instant::now());
+    // A cluster with one MDM has no leader while that one restarts.
+    let session = if args.wait { session.with_timeout(env.options.timeout.unwrap_or(LONG_TIMEOUT)) } else { session };
+    let to = args.to.unwrap_or_else(this_release);
+    loop {
+        let status = fetch_status(&session, fresh).await?;
+        let pools = ask!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+        let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
+        let findings = run_checks(&status, &pools, &to);
+        let first = |verdict| findings.iter().find(|finding| finding.outcome == verdict);
+        let blocker = first(CheckOutcome::Incompatible).or_else(|| first(CheckOutcome::Wait));
+        let waits = args.wait && blocker.is_some_and(|finding| finding.outcome == CheckOutcome::Wait);
+        if waits && started.elapsed() < env.options.timeout.unwrap_or(LONG_TIMEOUT) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        env.print(&Document::List("checks", findings.iter().map(record).collect()))?;
+        let Some(blocker) = blocker else {
+            eprintln!("one host may be restarted with {} now", to.name);
+            return Ok(());
+        };
+        let exit = if waits { Exit::TimedOut } else { Exit::Conflict };
+        return Err(Failure::new(exit, format!("do not restart a host with {}: {}", to.name, blocker.detail)));
+    }
+}
+
+fn this_release() -> Release {
+    Release { name: THIS_RELEASE.to_owned(), command_version: pflex_mdm::command::COMMAND_VERSION }
+}
+
+fn parse_release(name: &str) -> Result<Release, String> {
+    match command_version_of(name) {
+        Some(command_version) => Ok(Release { name: name.to_owned(), command_version }),
+        None if name == THIS_RELEASE => Ok(this_release()),
+        None => {
+            Err(format!("pflex {THIS_RELEASE} does not know this release; check a newer release with its own binary"))
+        }
+    }
+}
+
+fn run_checks(status: &ClusterStatus, pools: &[Pool], to: &Release) -> Vec<Finding> {
+    let checks = [
+        ("versions", check_versions(status)),
+        ("formats", check_formats(status, to)),
+        ("quorum", check_quorum(status)),
+        ("processes", check_processes(status)),
+        ("groups", check_pgs(status, pools)),
+    ];
+    checks.into_iter().map(|(check, (outcome, detail))| Finding { check, outcome, detail }).collect()
+}
+
+fn check_versions(status: &ClusterStatus) -> (CheckOutcome, String) {
+    let mut running = BTreeMap::<&str, Vec<&str>>::new();
+    for component in status.components.iter().filter(|component| !component.version.is_empty()) {
+        running.entry(&component.version).or_default().push(&component.name);
+    }
+    let each: Vec<_> = running.iter().map(|(version, who)| format!("{version}: {}", format_names(who))).collect();
+    (if each.len() > 1 { CheckOutcome::Note } else { CheckOutcome::Ok }, each.join("; "))
+}
+
+fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String) {
+    let (used, Release { name, command_version }) = (status.command_version_used, to);
+    if used > *command_version {
+        let why = format!("the cluster has used features of format {used}, and {name} reads up to {command_version}");
+        return (CheckOutcome::Incompatible, why);
+    }
+    let used = used.max(LAST_UNRECORDED_VERSION);
+    (CheckOutcome::Ok, format!("nothing newer than format {used} is stored; {name} reads up to {command_version}"))
+}
+
+fn check_quorum(status: &ClusterStatus) -> (CheckOutcome, String) {
+    for member in &status.members {
+        if member.state != "up" {
+            return (CheckOutcome::Wait, format!("mdm{} cannot be reached; start it or replace it", member.id));
+        }
+        if member.role == "learner" || member.lag > MAX_LAG {
+            return (CheckOutcome::Wait, format!("mdm{} is catching up, {} entries behind", member.id, member.lag));
+        }
+    }
+    match status.members.len() {
+        _ if status.recovering => {
+            (CheckOutcome::Wait, "a restore is unfinished; see `pflex cluster end-recovery`".into())
+        }
+        ..3 => (CheckOutcome::Note, "with fewer than three MDMs, changes wait while one restarts".into()),
+        count => (CheckOutcome::Ok, format!("all {count} MDMs are up to date")),
+    }
+}
+
+/// A stopped client endangers no data, so it is only a note.
+fn check_processes(status: &ClusterStatus) -> (CheckOutcome, String) {
+    for (kind, verdict) in [(ComponentKind::Sds, CheckOutcome::Wait), (ComponentKind::Sdc, CheckOutcome::Note)] {
+        let started = status.components.iter().filter(|one| one.kind() == kind && one.registrations > 0);
+        let inactive: Vec<_> = started.filter(|one| one.status != "ACTIVE").map(|one| one.name.as_str()).collect();
+        if !inactive.is_empty() {
+            return (verdict, format!("not running: {}; see `pflex health`", format_names(&inactive)));
+        }
+    }
+    (CheckOutcome::Ok, "all servers and clients are running".into())
+}
+
+fn check_pgs(status: &ClusterStatus, pools: &[Pool]) -> (CheckOutcome, String) {
+    let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, .. } = status;
+    let single: Vec<_> = pools.iter().filter(|pool| pool.copies == 1).map(|pool| pool.name.as_str()).collect();
+    if pgs_degraded + pgs_unavailable > 0 {
+        let counts =
+            format!("of {pgs} placement groups {pgs_degraded} are degraded and {pgs_unavailable} are unavailable");
+        (CheckOutcome::Wait, format!("{counts}; see `pflex pg list --unhealthy`"))
+    } else if single.is_empty() {
+        (CheckOutcome::Ok, format!("all {pgs} placement groups are active"))
+    } else {
+        (CheckOutcome::Note, format!("IO waits during each restart in pools with one copy: {}", format_names(&single)))
+    }
+}
+
+fn format_names(all: &[&str]) -> String {
+    match all.split_at(all.len().min(MAX_NAMES)) {
+        (shown, []) => shown.join(", "),
+        (shown, rest) => format!("{} and {} more", shown.join(", "), rest.len()),
+    }
+}
+
+fn record(finding: &Finding) -> Record {
+    let verdict = match finding.outcome {
+        CheckOutcome::Ok => "ok",
+        CheckOutcome::Note => "note",
+        CheckOutcome::Wait | CheckOutcome::Incompatible => "blocks",
+    };
+    let row = Record::new(finding.check).column("check", "CHECK", finding.check);
+    row.column("verdict", "VERDICT", verdict).column("detail", "DETAIL", &finding.detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{ClusterMember, Component};
+
+    use super::*;
+
+    /// The checks that are not ok after `change` to a healthy cluster.
+    fn findings_after(change: fn(&mut ClusterStatus)) -> Vec<(&'static str, CheckOutcome)> {
+        let member = |id| ClusterMember { id, state: "up".into(), ..ClusterMember::default() };
+        let component = |kind: ComponentKind| Component {
+            kind: kind.into(),
+            version: "0.1.0".into(),
+            status: "ACTIVE".into(),
+            registrations: 1,
+            ..Component::default()
+        };
+        let components = [ComponentKind::Sds, ComponentKind::Sdc].map(component).into();
+        let mut status = ClusterStatus { members: (1..=3).map(member).collect(), components, ..Default::default() };
+        change(&mut status);
+        let findings = run_checks(&status, &[], &parse_release("0.1.0").unwrap());
+        findings.iter().filter(|one| one.outcome != CheckOutcome::Ok).map(|one| (one.check, one.outcome)).collect()
+    }
+
+    #[test]
+    fn each_obstacle_is_named_by_its_own_check() {
+        assert_eq!(findings_after(|_| {}), []);
+        assert_eq!(
+            findings_after(|status| status.components[0].version = "0.2.0".into()),
+            [("versions", CheckOutcome::Note)]
+        );
+        assert_eq!(findings_after(|status| status.command_version_used = 8), [("formats", CheckOutcome::Incompatible)]);
+        assert_eq!(
+            findings_after(|status| status.members[1].state = "unreachable".into()),
+            [("quorum", CheckOutcome::Wait)]
+        );
+        assert_eq!(findings_after(|status| status.members[1].lag = 5_000), [("quorum", CheckOutcome::Wait)]);
+        assert_eq!(findings_after(|status| status.recovering = true), [("quorum", CheckOutcome::Wait)]);
+        assert_eq!(
+            findings_after(|status| status.components[0].status = "DOWN".into()),
+            [("processes", CheckOutcome::Wait)]
+        );
+        assert_eq!(
+            findings_after(|status| status.components[1].status = "DOWN".into()),
+            [("processes", CheckOutcome::Note)]
+        );
+        assert_eq!(findings_after(|status| status.pgs_degraded = 1), [("groups", CheckOutcome::Wait)]);
+        assert_eq!(findings_after(|status| status.pgs_unavailable = 1), [("groups", CheckOutcome::Wait)]);
+    }
+}

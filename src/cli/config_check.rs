@@ -1,0 +1,58 @@
+//! `pflex config check`: validates configuration files and prints one compiler-style line per problem.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+use crate::{
+    daemon::{Role, config_check::check},
+    error::{Exit, Failure},
+    global_options::Options,
+    output::{self, Document, Format, Record},
+    text_file,
+};
+
+#[derive(Subcommand, Debug)]
+pub(super) enum Verb {
+    /// Validate a daemon's configuration without starting the daemon.
+    #[command(after_help = "An error is something the daemon would reject; the exit status is then 2. A warning is\n\
+                      something that looks wrong on this host, such as a missing disk. The daemon's environment\n\
+                      variables and --set flags are not considered.\n\n\
+                      Example:\n  pflex config check /etc/pflex/sds.toml")]
+    Check {
+        /// The configuration files.
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// The daemon that they configure [default: inferred from each file's name or keys].
+        #[arg(long, value_enum)]
+        role: Option<Role>,
+        /// Treat warnings as errors.
+        #[arg(long)]
+        strict: bool,
+    },
+}
+
+pub(super) fn run(verb: Verb, options: &Options) -> Result<Exit, Failure> {
+    let Verb::Check { files, role, strict } = verb;
+    let (mut exit, mut lines, mut rows) = (Exit::Done, String::new(), Vec::new());
+    for path in &files {
+        let (role, problems) = check(path, &text_file::read("configuration", path)?, role);
+        let file = path.display().to_string();
+        for problem in &problems {
+            let severity = if problem.is_warning { "warning" } else { "error" };
+            let place = problem.line.map_or_else(|| file.clone(), |line| format!("{file}:{line}"));
+            lines += &format!("{place}: {severity}: {problem}\n");
+            let row = Record::new(place).hidden("file", &file).hidden("line", problem.line).hidden("key", &problem.key);
+            rows.push(row.hidden("severity", severity).hidden("message", &problem.message));
+        }
+        match role.filter(|_| problems.iter().all(|problem| problem.is_warning && !strict)) {
+            Some(role) => lines += &format!("{file}: valid for `pflex {role}`\n"),
+            None => exit = Exit::Usage,
+        }
+    }
+    match options.output {
+        None | Some(Format::Table | Format::Wide) => output::write_out(&lines)?,
+        Some(format) => output::print(&Document::List("problems", rows), format)?,
+    }
+    Ok(exit)
+}

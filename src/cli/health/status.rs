@@ -1,0 +1,430 @@
+//! `pflex status`: a one-screen summary that starts with the overall health and its reasons.
+//!
+//! Everything except IO statistics comes from the MDM. Those are fetched from each client's management port with a
+//! short timeout and omitted if it does not answer, so a dead client cannot block the command.
+//!
+//! The MDM needs up to 3 s to detect a dead server and reports the cluster as healthy meanwhile. So the servers that it
+//! considers active are probed directly first, and one that does not answer degrades the reported health.
+
+use std::{fmt::Write as _, time::Duration};
+
+use pflex_common::{
+    display::{escape, format_ms, state_label},
+    net::{Endpoint, TlsContext},
+};
+use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
+
+use super::component_columns;
+use crate::{
+    cli::{
+        CommandEnv, Target, cluster,
+        shared::{name_lookup, watch_flags::ViewArgs},
+    },
+    daemon_probe::{self, ProbeResult},
+    error::{Exit, Failure},
+    local,
+    mdm_client::{Freshness, Session, ask},
+    output::{self, Document, Format, Record, Value},
+    units::format_size,
+};
+
+/// Timeout for the clients' statistics, which are fetched concurrently.
+const STATS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for probing the servers: enough for a healthy one under load, and below the MDM's 3 s detection time.
+const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// IO statistics are shown for at most this many clients, to fit one screen.
+const MAX_CLIENTS: usize = 8;
+
+#[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "Examples:\n  pflex status --watch\n  pflex status --check || echo \"exit status 8: degraded\"")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(flatten)]
+    view: ViewArgs,
+    /// Exit with status 8 unless everything is healthy.
+    #[arg(long)]
+    check: bool,
+}
+
+pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
+    let session = env.session()?;
+    let healthy = std::cell::Cell::new(true);
+    args.view
+        .repeat(async || {
+            let servers = servers(&session, args.view.freshness()).await?;
+            let suspects = probe_servers(&servers, session.tls()).await;
+            // Fetched after the probes: a server that answered has registered, so the status covers its current
+            // incarnation.
+            let mut status = cluster::fetch_status(&session, args.view.freshness()).await?;
+            add_probe_failures(&mut status, suspects);
+            healthy.set(is_healthy(&status));
+            let io = client_stats(&status, session.tls()).await;
+            match env.format(Format::Table) {
+                Format::Table | Format::Wide => {
+                    let mut text = render_status(&status, &servers, &io, output::colours());
+                    if let Some(warning) = local::directory_warning(&cluster::cluster_id(&status)) {
+                        let warning = escape::line(&warning);
+                        writeln!(text, "{:<11}{warning}", "processes:").expect("writing to a string does not fail");
+                    }
+                    output::write_styled(&text)
+                }
+                format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
+                    output::print(&Document::One(record(&status, &io)), format)
+                }
+            }
+        })
+        .await?;
+    // Not a `Failure`: the health and its reasons are already printed, and an error line would repeat them.
+    Ok(if args.check && !healthy.get() { Exit::Degraded } else { Exit::Done })
+}
+
+pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
+    status.health == "ok"
+}
+
+/// Lists the servers. Their `alive` flag reflects a failure within 3 s; the component status takes 10 s or more.
+async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
+    let reply = ask!(session, "list servers", fresh, AdminClient.list_sds(name_lookup::list_all(fresh)))?;
+    Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
+}
+
+/// Probes the servers that the MDM considers active, and returns a warning for each that does not answer.
+async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
+    let probes = servers.iter().filter(|server| server.alive).filter_map(|server| {
+        let endpoint: Endpoint = server.addresses.as_ref()?.management.parse().ok()?;
+        let object = format!("sds {}", server.name);
+        let tls = tls.clone();
+        Some(tokio::spawn(async move {
+            let why = match daemon_probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
+                ProbeResult::Refused => {
+                    format!("connection refused at its management port {endpoint}; the MDM has not marked it down yet")
+                }
+                ProbeResult::Unresponsive => {
+                    format!("not responding at its management port {endpoint}; it may be starting")
+                }
+                // If this host has no route to the server, defer to the MDM.
+                ProbeResult::Serving(_) | ProbeResult::Unreachable => return None,
+            };
+            Some(Reason { object, severity: "warning".to_owned(), why })
+        }))
+    });
+    let mut suspects = Vec::new();
+    for task in probes.collect::<Vec<_>>() {
+        suspects.extend(task.await.ok().flatten());
+    }
+    suspects
+}
+
+/// Adds failed probes to the health reasons, except for servers that the MDM already reports.
+fn add_probe_failures(status: &mut ClusterStatus, suspects: Vec<Reason>) {
+    for suspect in suspects {
+        if !status.reasons.iter().any(|reason| reason.object == suspect.object) {
+            status.reasons.push(suspect);
+        }
+    }
+    if is_healthy(status) && status.reasons.iter().any(|reason| reason.severity != "info") {
+        status.health = "degraded".to_owned();
+    }
+}
+
+/// The IO statistics of one client.
+struct ClientIo {
+    name: String,
+    stats: SdcStats,
+}
+
+async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo> {
+    let clients = status.components.iter().filter(|component| component.kind() == ComponentKind::Sdc);
+    let probes = clients.take(MAX_CLIENTS).filter_map(|component| {
+        let endpoint: Endpoint = component.addresses.as_ref()?.management.parse().ok()?;
+        let name = component.name.clone();
+        let tls = tls.clone();
+        Some(tokio::spawn(async move {
+            match daemon_probe::client(endpoint, STATS_TIMEOUT, &tls).await {
+                ProbeResult::Serving(stats) => Some(ClientIo { name, stats }),
+                ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
+            }
+        }))
+    });
+    let mut answers = Vec::new();
+    // Spawn all probes before awaiting any, so that their timeouts overlap.
+    for task in probes.collect::<Vec<_>>() {
+        answers.extend(task.await.ok().flatten());
+    }
+    answers
+}
+
+fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: bool) -> String {
+    let mut text = format!("{:<11}{}\n", "health:", render_health(status, colours));
+    let mut line = |key: &str, value: String| {
+        let key = if key.is_empty() { String::new() } else { format!("{key}:") };
+        writeln!(text, "{key:<11}{}", escape::line(&value)).expect("writing to a string does not fail");
+    };
+    for reason in &status.reasons {
+        line("", format!("{}: {}: {}", reason.severity, reason.object, reason.why));
+    }
+    let up = status.members.iter().filter(|member| member.state == "up").count();
+    let leader = match status.members.iter().find(|member| member.id == status.leader) {
+        Some(member) => {
+            let address = member.addresses.as_ref().map(|addresses| addresses.api.as_str()).unwrap_or("-");
+            format!("leader is MDM {} at {address}, term {}", member.id, status.term)
+        }
+        None => format!("no leader known in term {}", status.term),
+    };
+    line("cluster", format!("{}, revision {}", cluster::cluster_id(status), status.revision));
+    line("quorum", format!("{up} of {} members up; {leader}", status.members.len()));
+    let never_seen = |server: &&Sds| {
+        let mut rows = status.components.iter().filter(|row| row.kind() == ComponentKind::Sds);
+        rows.any(|row| row.name == server.name && row.status == "NEVER-SEEN")
+    };
+    let never_started = server_names(servers.iter().filter(|server| !server.alive).filter(never_seen));
+    let lost = server_names(servers.iter().filter(|server| !server.alive && !never_seen(server)));
+    let suspect_names = server_names(servers.iter().filter(|server| server.alive && has_health_reason(status, server)));
+    let alive = servers.len() - lost.len() - never_started.len() - suspect_names.len();
+    let list = |what: &str, names: &[&str]| {
+        if names.is_empty() { String::new() } else { format!("; {what}: {}", names.join(", ")) }
+    };
+    let maintained = server_names(servers.iter().filter(|server| server.maintenance_since_ms.is_some()));
+    let prepares = |server: &&Sds| server.maintenance_since_ms.is_none() && server.protected_since_ms.is_some();
+    let prepared = list("entering maintenance", &server_names(servers.iter().filter(prepares)));
+    let (all, lost, suspect_names) = (servers.len(), list("down", &lost), list("suspect", &suspect_names));
+    let (maintained, never_started) = (list("in maintenance", &maintained), list("never seen", &never_started));
+    line("servers", format!("{alive} of {all} active{lost}{never_started}{suspect_names}{prepared}{maintained}"));
+    let clients: Vec<_> = status.components.iter().filter(|row| row.kind() == ComponentKind::Sdc).collect();
+    let active = clients.iter().filter(|client| client.status == "ACTIVE").count();
+    line("clients", format!("{active} of {} active", clients.len()));
+    line(
+        "capacity",
+        format!(
+            "{}, {} provisioned, {} used{}",
+            format_size(status.capacity_bytes),
+            format_size(status.provisioned_bytes),
+            format_size(status.used_bytes),
+            status.writable_bytes.map(|left| format!(", {} left", format_size(left))).unwrap_or_default()
+        ),
+    );
+    line("PGs", pg_summary(status));
+    if let Some(words) = rebuild_summary(status) {
+        line("rebuild", words);
+    }
+    for client in io {
+        line("io", client_line(client));
+    }
+    for component in status.components.iter().filter(|component| component.status != "ACTIVE") {
+        let heard = component_columns::last_seen(component);
+        let heard = if heard.is_empty() { heard } else { format!(", last seen {heard}") };
+        line(
+            "inactive",
+            format!("{} is {}{heard}", component_columns::display_name(component), state_label(&component.status)),
+        );
+    }
+    for component in status.components.iter().filter(|component| component_columns::is_flapping(component)) {
+        let counts = component.oscillation.unwrap_or_default();
+        let times = format!("{} times in the last hour, {} in the last minute", counts.hour, counts.minute);
+        line("flapping", format!("{} was stale or down {times}", component_columns::display_name(component)));
+    }
+    text
+}
+
+/// Summarizes the running and waiting rebuilds, if there are any.
+fn rebuild_summary(status: &ClusterStatus) -> Option<String> {
+    let (running, waiting) = (status.rebuilds_running, status.rebuilds_waiting);
+    let pools = |n: u32| if n == 1 { "1 pool".to_owned() } else { format!("{n} pools") };
+    let who = match (running, waiting) {
+        (0, 0) => return None,
+        (running, 0) => format!("{} running", pools(running)),
+        (0, waiting) => format!("{} waiting", pools(waiting)),
+        (running, waiting) => format!("{} running, {waiting} waiting", pools(running)),
+    };
+    let (left, done) = (status.rebuild_groups_left, status.rebuild_groups_done);
+    Some(format!("{who}; {done} of {} PGs done (`pflex rebuild list`)", left + done))
+}
+
+fn server_names<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
+    servers.map(|server| server.name.as_str()).collect()
+}
+
+/// Whether a health reason names this server.
+fn has_health_reason(status: &ClusterStatus, server: &Sds) -> bool {
+    status.reasons.iter().any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
+}
+
+fn render_health(status: &ClusterStatus, colours: bool) -> String {
+    let colour = match status.health.as_str() {
+        "ok" => "32",
+        "degraded" => "33",
+        _ => "31",
+    };
+    if colours { format!("\x1b[1;{colour}m{}\x1b[0m", status.health) } else { status.health.clone() }
+}
+
+fn client_line(client: &ClientIo) -> String {
+    let sum = |of: fn(&pflex_proto::pb::VolumeStats) -> u64| client.stats.volumes.iter().map(of).sum::<u64>();
+    let longest_us = client.stats.volumes.iter().map(|volume| volume.longest_stall_us).max().unwrap_or(0);
+    format!(
+        "{}: {} reads ({}), {} writes ({}), {} in flight, {} retries, {} errors, longest stall {}",
+        client.name,
+        sum(|volume| volume.reads),
+        format_size(sum(|volume| volume.read_bytes)),
+        sum(|volume| volume.writes),
+        format_size(sum(|volume| volume.written_bytes)),
+        sum(|volume| volume.in_flight.into()),
+        sum(|volume| volume.retries),
+        sum(|volume| volume.errors),
+        format_ms(longest_us / 1_000),
+    )
+}
+
+/// The status for JSON, YAML and CSV output.
+fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
+    let reason = |reason: &Reason| {
+        Value::Object(vec![
+            ("object", (&reason.object).into()),
+            ("severity", (&reason.severity).into()),
+            ("why", (&reason.why).into()),
+        ])
+    };
+    let component = |component: &Component| {
+        Value::Object(vec![
+            ("name", (&component.name).into()),
+            ("kind", component_columns::kind(component).into()),
+            ("status", (&component.status).into()),
+        ])
+    };
+    let volumes: Vec<Value> = io.iter().flat_map(volume_rows).collect();
+    cluster::record(status)
+        .hidden("reasons", Value::List(status.reasons.iter().map(reason).collect()))
+        .hidden("capacity_bytes", Value::Bytes(status.capacity_bytes))
+        .hidden("provisioned_bytes", Value::Bytes(status.provisioned_bytes))
+        .hidden("used_bytes", Value::Bytes(status.used_bytes))
+        .hidden("writable_bytes", status.writable_bytes.map(Value::Bytes))
+        .hidden("pgs", status.pgs)
+        .hidden("pgs_degraded", status.pgs_degraded)
+        .hidden("pgs_unavailable", status.pgs_unavailable)
+        .hidden("pgs_unassigned", status.pgs_unassigned)
+        .hidden("rebuilds_running", status.rebuilds_running)
+        .hidden("rebuilds_waiting", status.rebuilds_waiting)
+        .hidden("rebuild_groups_left", status.rebuild_groups_left)
+        .hidden("rebuild_groups_done", status.rebuild_groups_done)
+        .hidden("components", Value::List(status.components.iter().map(component).collect()))
+        .hidden("io", Value::List(volumes))
+}
+
+fn volume_rows(client: &ClientIo) -> Vec<Value> {
+    let row = |volume: &pflex_proto::pb::VolumeStats| {
+        Value::Object(vec![
+            ("sdc", (&client.name).into()),
+            ("volume", (&volume.name).into()),
+            ("reads", volume.reads.into()),
+            ("read_bytes", Value::Bytes(volume.read_bytes)),
+            ("writes", volume.writes.into()),
+            ("written_bytes", Value::Bytes(volume.written_bytes)),
+            ("in_flight", volume.in_flight.into()),
+            ("retries", volume.retries.into()),
+            ("errors", volume.errors.into()),
+            ("longest_stall_us", volume.longest_stall_us.into()),
+        ])
+    };
+    client.stats.volumes.iter().map(row).collect()
+}
+
+/// Counts the placement groups by state.
+fn pg_summary(status: &ClusterStatus) -> String {
+    let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, pgs_unassigned, .. } = *status;
+    let whole = [pgs_degraded, pgs_unavailable, pgs_unassigned].into_iter().fold(pgs, u32::saturating_sub);
+    let unassigned = if pgs_unassigned > 0 { format!(", {pgs_unassigned} unassigned") } else { String::new() };
+    format!("{whole} active, {pgs_degraded} degraded, {pgs_unavailable} unavailable{unassigned}")
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::ClusterMember;
+
+    use super::*;
+
+    fn status() -> ClusterStatus {
+        ClusterStatus {
+            cluster_id: vec![0; 16],
+            leader: 2,
+            term: 4,
+            health: "degraded".into(),
+            members: [1, 2, 3].map(|id| ClusterMember { id, state: "up".into(), ..ClusterMember::default() }).to_vec(),
+            reasons: vec![Reason { object: "sds sds1".into(), severity: "warning".into(), why: "it is down".into() }],
+            pgs: 64,
+            pgs_degraded: 40,
+            ..ClusterStatus::default()
+        }
+    }
+
+    #[test]
+    fn unassigned_pgs_are_not_counted_as_active() {
+        let status = ClusterStatus { pgs_unassigned: 8, ..status() };
+        assert_eq!(pg_summary(&status), "16 active, 40 degraded, 0 unavailable, 8 unassigned");
+    }
+
+    #[test]
+    fn health_comes_first_and_its_reasons_next() {
+        let lost = Sds { name: "sds1".into(), ..Sds::default() };
+        let alive = Sds { name: "sds2".into(), alive: true, ..Sds::default() };
+        let mut status = status();
+        let screen = render_status(&status, &[lost, alive.clone()], &[], false);
+        let mut lines = screen.lines();
+        assert_eq!(lines.next(), Some("health:    degraded"));
+        assert_eq!(lines.next().map(str::trim), Some("warning: sds sds1: it is down"));
+        assert!(screen.contains("3 of 3 members up; leader is MDM 2 at -, term 4"), "{screen}");
+        assert!(screen.contains("1 of 2 active; down: sds1"), "{screen}");
+        assert!(screen.contains("24 active, 40 degraded, 0 unavailable"));
+        assert!(screen.lines().count() < 24, "one screen");
+        let added = Sds { name: "sds3".into(), ..Sds::default() };
+        let row = Component { name: "sds3".into(), status: "NEVER-SEEN".into(), ..Component::default() };
+        let row = Component { kind: ComponentKind::Sds.into(), ..row };
+        let awaits = ClusterStatus { components: vec![row], ..status.clone() };
+        let awaits = super::render_status(&awaits, &[added, alive.clone()], &[], false);
+        assert!(awaits.contains("1 of 2 active; never seen: sds3"), "{awaits}");
+        let silent = Sds { name: "sds1".into(), ..alive.clone() };
+        let in_maintenance = Sds { maintenance_since_ms: Some(1), ..alive.clone() };
+        let in_maintenance = super::render_status(&status, &[in_maintenance], &[], false);
+        assert!(in_maintenance.contains("in maintenance: sds2"), "{in_maintenance}");
+        status.reasons[0].why = "it does not answer".into();
+        let screen = super::render_status(&status, &[silent, alive], &[], false);
+        assert!(screen.contains("1 of 2 active; suspect: sds1"), "{screen}");
+    }
+
+    #[test]
+    fn an_unresponsive_server_degrades_health_and_is_listed_once() {
+        let reason = |why: &str| Reason { object: "sds sds1".into(), severity: "warning".into(), why: why.into() };
+        let mut healthy = ClusterStatus { health: "ok".into(), ..ClusterStatus::default() };
+        add_probe_failures(&mut healthy, vec![]);
+        assert!(is_healthy(&healthy));
+        add_probe_failures(&mut healthy, vec![reason("connection refused")]);
+        assert_eq!((healthy.health.as_str(), healthy.reasons.len()), ("degraded", 1));
+        let mut known = status();
+        add_probe_failures(&mut known, vec![reason("connection refused")]);
+        assert_eq!(known.reasons, [reason("it is down")], "the MDM has noticed meanwhile");
+        let mut critical = ClusterStatus { health: "critical".into(), ..ClusterStatus::default() };
+        add_probe_failures(&mut critical, vec![reason("connection refused")]);
+        assert_eq!(critical.health, "critical", "never better than what the MDM says");
+    }
+
+    #[test]
+    fn the_rebuild_line_appears_only_during_a_rebuild() {
+        let mut status = status();
+        assert!(!render_status(&status, &[], &[], false).contains("rebuild"));
+        (status.rebuilds_running, status.rebuilds_waiting) = (1, 0);
+        (status.rebuild_groups_left, status.rebuild_groups_done) = (40, 24);
+        let shown = render_status(&status, &[], &[], false);
+        assert!(shown.contains("rebuild:   1 pool running; 24 of 64 PGs done"), "{shown}");
+        status.rebuilds_waiting = 2;
+        assert!(render_status(&status, &[], &[], false).contains("1 pool running, 2 waiting; "));
+        status.rebuilds_running = 0;
+        assert!(render_status(&status, &[], &[], false).contains("2 pools waiting; "));
+    }
+
+    #[test]
+    fn only_ok_is_healthy() {
+        assert!(!is_healthy(&status()));
+        assert!(!is_healthy(&ClusterStatus::default()), "an empty health value is not healthy");
+        assert!(is_healthy(&ClusterStatus { health: "ok".into(), ..ClusterStatus::default() }));
+    }
+}

@@ -1,0 +1,112 @@
+//! Object names for shell completion, fetched from an MDM while the user waits. Any MDM may answer, the timeout is
+//! short, and any error just yields no suggestions.
+
+use std::time::Duration;
+
+use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use pflex_common::net::TlsContext;
+use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient};
+
+use crate::{
+    cli::{Target, shared::name_lookup::list_all},
+    error::Failure,
+    mdm_client::{Freshness, Session, ask},
+    trace::Trace,
+};
+
+/// Overall timeout: enough for a healthy cluster, short enough for interactive use.
+const TIMEOUT: Duration = Duration::from_millis(500);
+const STALE: Freshness = Freshness::Stale;
+
+/// The kind of object whose names are completed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NameKind {
+    Domains,
+    Pools,
+    FaultSets,
+    Servers,
+    Clients,
+    Volumes,
+    Snapshots,
+    Schedules,
+}
+
+impl NameKind {
+    /// The completion candidates, for use in `#[arg(add = ...)]`.
+    pub(crate) fn candidates(self) -> ArgValueCandidates {
+        ArgValueCandidates::new(move || {
+            fetch_candidates(self).into_iter().map(CompletionCandidate::new).collect::<Vec<_>>()
+        })
+    }
+}
+
+fn fetch_candidates(of: NameKind) -> Vec<String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let tls = TlsContext::plaintext();
+    let (Ok(runtime), Ok(members)) = (runtime, target(std::env::args()).members(&tls)) else { return Vec::new() };
+    let random = uuid::Uuid::new_v4();
+    let session = Session::for_members(members, TIMEOUT, Trace::new(random.as_u128(), random.as_u64_pair().0), &tls);
+    let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(&session, of)).await });
+    answer.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+async fn names(session: &Session, of: NameKind) -> Result<Vec<String>, Failure> {
+    let (what, request) = ("complete", list_all(STALE));
+    Ok(match of {
+        NameKind::Domains => {
+            let rows = ask!(session, what, STALE, AdminClient.list_domains(request))?.domains;
+            rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Pools => {
+            let rows = ask!(session, what, STALE, AdminClient.list_pools(request))?.pools;
+            rows.into_iter().filter_map(|row| row.pool).map(|pool| pool.name).collect()
+        }
+        NameKind::FaultSets => {
+            let rows = ask!(session, what, STALE, TopologyClient.list_fault_sets(request))?.fault_sets;
+            rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Servers => {
+            let rows = ask!(session, what, STALE, AdminClient.list_sds(request))?.sds;
+            rows.into_iter().filter_map(|row| row.sds).map(|sds| sds.name).collect()
+        }
+        NameKind::Clients => {
+            let rows = ask!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
+            rows.into_iter().filter_map(|row| row.sdc).map(|sdc| sdc.name).collect()
+        }
+        NameKind::Snapshots => {
+            crate::cli::snapshot::list(session, STALE, "", None).await?.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Schedules => {
+            let rows = ask!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
+            rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Volumes => {
+            let rows = ask!(session, what, STALE, AdminClient.list_volumes(request))?.volumes;
+            rows.into_iter().map(|volume| volume.name).collect()
+        }
+    })
+}
+
+/// Extracts `--mdm` and `--context` by hand, because clap cannot parse an incomplete command line.
+fn target(words: impl Iterator<Item = String>) -> Target {
+    let words: Vec<String> = words.collect();
+    let value = |flag: &str| {
+        let after = words.iter().zip(words.iter().skip(1)).find(|(word, _)| *word == flag).map(|(_, value)| value);
+        let joined = words.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('='));
+        after.map(String::as_str).or(joined).map(ToOwned::to_owned)
+    };
+    Target { mdm: value("--mdm"), context: value("--context") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn completion_queries_the_cluster_named_on_the_command_line() {
+        let target = |line: &str| target(line.split(' ').map(ToOwned::to_owned));
+        assert_eq!(target("pflex volume --mdm a:1 show d").mdm.as_deref(), Some("a:1"));
+        assert_eq!(target("pflex --context=b volume show d").context.as_deref(), Some("b"));
+        assert_eq!(target("pflex volume show --mdm").mdm, None);
+    }
+}

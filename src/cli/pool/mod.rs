@@ -1,0 +1,254 @@
+//! `pflex pool`: manages storage pools, which provide volumes with capacity and redundancy.
+
+pub(super) mod pg;
+pub(super) mod pg_split;
+pub(super) mod rebalance;
+pub(super) mod rebuild;
+pub(super) mod scrub;
+pub(super) mod set_copies;
+
+use clap::{Subcommand, ValueEnum};
+use pflex_proto::pb::{
+    CreatePoolRequest, DeleteRequest, ListRequest, Pool, PoolRow, RenameKind, WritePolicy, admin_client::AdminClient,
+};
+
+use super::{
+    CommandEnv, Target,
+    help::name_completion::NameKind,
+    shared::{
+        name_lookup::{Names, freshness},
+        object_verbs::{self, ObjectKind},
+        watch_flags::ViewArgs,
+    },
+};
+use crate::{
+    confirm::ConfirmArgs,
+    error::Failure,
+    mdm_client::{Session, ask, change},
+    output::{Record, Value},
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(super) struct Args {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(subcommand)]
+    pub(super) verb: Verb,
+}
+
+/// When a write is acknowledged.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Policy {
+    /// When every in-sync replica has it on disk.
+    Sync,
+    /// When every in-sync replica has it in memory; a flush makes it durable.
+    Writeback,
+}
+
+#[derive(Subcommand, Debug)]
+pub(super) enum Verb {
+    /// Create a pool.
+    #[command(after_help = "Example:\n  pflex pool create fast --domain default --copies 2")]
+    Create {
+        name: String,
+        /// The protection domain whose servers provide the capacity.
+        #[arg(long, add = NameKind::Domains.candidates())]
+        domain: String,
+        /// Number of copies of the data.
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
+        copies: u32,
+        /// Number of placement groups, a power of two [default: chosen by the MDM].
+        #[arg(long, value_parser = parse_power_of_two)]
+        pgs: Option<u32>,
+        /// When a write is acknowledged.
+        #[arg(long, value_enum, default_value_t = Policy::Sync)]
+        write_policy: Policy,
+        /// Succeed if the pool already exists.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// List the pools.
+    #[command(after_help = "Example:\n  pflex pool list -o wide")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a pool.
+    #[command(after_help = "Example:\n  pflex pool show default -o json")]
+    Show {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Rename a pool.
+    #[command(after_help = "Example:\n  pflex pool rename fast faster")]
+    Rename {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        new_name: String,
+    },
+    /// Increase a pool's number of placement groups by a power of two, while IO continues.
+    #[command(
+        after_help = "Each placement group splits into two on the same devices, so no data is copied; replicas are\n\
+                      rebalanced automatically afterwards. A split cannot be undone. All servers and clients must\n\
+                      run a release that supports splits; the error names those that do not.\n\n\
+                      Example:\n  pflex pool set-pgs default 128"
+    )]
+    SetPgs {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        /// The new count: a power of two, at least the current count.
+        #[arg(value_parser = pg_split::parse_pg_count)]
+        count: u32,
+    },
+    /// Change a pool's number of copies, while IO continues.
+    #[command(after_help = "Example:\n  pflex pool set-copies default 3 --wait")]
+    SetCopies {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        #[command(flatten)]
+        how: set_copies::Args,
+    },
+    /// Move replicas so that each device holds its fair share. Automatic while the setting rebalance.auto is 1.
+    #[command(
+        after_help = "A few placement groups move at a time (setting rebalance.groups_per_device), and redundancy\n\
+                      is never reduced. `pflex rebuild list` shows the progress.\n\n\
+                      Example:\n  pflex pool rebalance default --dry-run\n  pflex pool rebalance default --wait"
+    )]
+    Rebalance {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        #[command(flatten)]
+        how: rebalance::Args,
+    },
+    /// Start a scrub: read and compare all replicas, and repair unreadable data from another replica.
+    ///
+    /// The scrub runs in the background at the rate set by scrub.rate_mib_s. Scrubs also start automatically every
+    /// scrub.interval_s. `pflex pool show` shows the progress and the last result.
+    #[command(after_help = "Example:\n  pflex pool scrub default --wait")]
+    Scrub {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        /// Wait until the scrub ends; fail if some data is unreadable on every replica.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Delete a pool that has no volumes.
+    #[command(after_help = "Example:\n  pflex pool delete fast --yes")]
+    Delete {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(super) fn parse_power_of_two(text: &str) -> Result<u32, String> {
+    match text.parse::<u32>() {
+        Ok(count) if count.is_power_of_two() => Ok(count),
+        _ => Err("the number of placement groups must be a power of two, like 64 or 256".to_owned()),
+    }
+}
+
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    match verb {
+        Verb::Create { name, domain, copies, pgs, write_policy, if_not_exists } => {
+            let what = format!("create pool {name}");
+            let write_policy = match write_policy {
+                Policy::Sync => WritePolicy::Sync,
+                Policy::Writeback => WritePolicy::Writeback,
+            };
+            let request = CreatePoolRequest {
+                request: None,
+                name: name.clone(),
+                domain,
+                copies,
+                pg_count: pgs.unwrap_or(0),
+                write_policy: write_policy.into(),
+                if_not_exists,
+            };
+            change!(session, &what, AdminClient.create_pool(request))?;
+            object_verbs::print::<Pools>(env, &session, &name).await
+        }
+        Verb::List { view } => object_verbs::list::<Pools>(env, &session, &view).await,
+        Verb::Show { name, view } => object_verbs::show::<Pools>(env, &session, &name, &view).await,
+        Verb::Rename { name, new_name } => {
+            object_verbs::rename::<Pools>(env, &session, RenameKind::Pool, &name, &new_name).await
+        }
+        Verb::SetPgs { name, count } => {
+            pg_split::run(env, &session, &name, count).await?;
+            object_verbs::print::<Pools>(env, &session, &name).await
+        }
+        Verb::SetCopies { name, how } => {
+            set_copies::run(env, &session, &name, how).await?;
+            object_verbs::print::<Pools>(env, &session, &name).await
+        }
+        Verb::Rebalance { name, how } => rebalance::run(env, &session, &name, &how).await,
+        Verb::Scrub { name, wait } => {
+            scrub::run(env, &session, &name, wait).await?;
+            object_verbs::print::<Pools>(env, &session, &name).await
+        }
+        Verb::Delete { name, confirm } => object_verbs::remove::<Pools>(&session, &name, confirm).await,
+    }
+}
+
+struct Pools;
+
+impl ObjectKind for Pools {
+    const NOUN: &'static str = "pool";
+    const PLURAL: &'static str = "pools";
+    const COMMAND: &'static str = "pool";
+
+    async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
+        let fresh = freshness(&request);
+        let domains = Names::domains(session, fresh).await?;
+        let reply = ask!(session, what, fresh, AdminClient.list_pools(request))?;
+        Ok(reply.pools.iter().map(|row| record(row, &domains)).collect())
+    }
+
+    async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
+        change!(session, what, AdminClient.delete_pool(request)).map(drop)
+    }
+}
+
+fn record(row: &PoolRow, domains: &Names) -> Record {
+    let pool: Pool = row.pool.clone().unwrap_or_default();
+    let policy = match pool.write_policy() {
+        WritePolicy::Sync | WritePolicy::Unspecified => "sync",
+        WritePolicy::Writeback => "writeback",
+    };
+    let record = Record::new(&pool.name)
+        .column("name", "NAME", &pool.name)
+        .wide("id", "ID", pool.id)
+        .column("domain", "DOMAIN", domains.name_of(pool.domain_id))
+        .column("copies", "COPIES", pool.copies)
+        .column("write_policy", "WRITE POLICY", policy)
+        .column("capacity_bytes", "CAPACITY", Value::Bytes(row.capacity_bytes))
+        .column("provisioned_bytes", "PROVISIONED", Value::Bytes(row.provisioned_bytes))
+        .column("used_bytes", "USED", Value::Bytes(row.used_bytes))
+        .column("writable_bytes", "LEFT", row.writable_bytes.map(Value::Bytes))
+        .detail("full_percent", "FULL %", row.full_percent)
+        .column("pgs", "PGS", pool.pg_count)
+        .wide("pgs_active", "ACTIVE", row.pgs_active)
+        .column("pgs_degraded", "DEGRADED", row.pgs_degraded)
+        .column("pgs_unavailable", "UNAVAILABLE", row.pgs_unavailable)
+        .wide("pgs_unassigned", "UNASSIGNED", row.pgs_unassigned)
+        .wide("devices_to_follow", "DEVICES TO SPLIT", row.devices_to_follow);
+    scrub::columns(record, row.scrub.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placement_groups_come_in_powers_of_two() {
+        assert_eq!(parse_power_of_two("64"), Ok(64));
+        for bad in ["0", "3", "-1", "x"] {
+            assert!(parse_power_of_two(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! `pflex pool scrub`: reads every chunk of a pool on every replica and compares the replicas.
+
+use std::time::{Duration, Instant};
+
+use pflex_proto::pb::{PoolScrub, StartScrubRequest, admin_client::AdminClient, topology_client::TopologyClient};
+
+use crate::{
+    cli::{
+        CommandEnv,
+        shared::name_lookup::{expect_one, list_named},
+    },
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Record, Value},
+    units::format_duration,
+};
+
+/// Default timeout of `--wait`. It suits small pools; a large one takes days at the default rate.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts a scrub. With `wait`, waits for it to end, or for the one that is already running.
+pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
+    let what = format!("scrub pool {name}");
+    let request = StartScrubRequest { request: None, pool: name.to_owned() };
+    match change!(session, &what, TopologyClient.start_scrub(request)) {
+        Err(refusal) if wait && refusal.exit() == Exit::Conflict => eprintln!("waiting: {refusal}"),
+        started => {
+            started?;
+        }
+    }
+    if !wait {
+        return Ok(());
+    }
+    let deadline = Instant::now() + env.options.timeout.unwrap_or(WAIT_TIMEOUT);
+    loop {
+        let fresh = Freshness::Linearizable;
+        let row = expect_one(
+            ask!(session, &what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools,
+            "pool",
+            name,
+        )?;
+        if let Some(scrub) = row.scrub.filter(|scrub| scrub.ended_at_ms.is_some()) {
+            return match scrub.unreadable_chunks {
+                0 => Ok(()),
+                chunks => Err(Failure::new(
+                    Exit::Failed,
+                    format!("{what}: the scrub found {chunks} chunks that are unreadable on every replica"),
+                )
+                .remedy("find them in `pflex event list` and the server logs, and restore that data from a backup")),
+            };
+        }
+        if Instant::now() >= deadline {
+            let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
+            return Err(Failure::new(Exit::TimedOut, format!("{what}: still running after {limit}"))
+                .remedy("`pflex pool show` shows the progress; raise the setting scrub.rate_mib_s to speed it up"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Adds the fields of a pool's latest scrub to its record.
+pub(crate) fn columns(record: Record, scrub: Option<&PoolScrub>) -> Record {
+    let state = match scrub {
+        None => "never",
+        Some(scrub) if scrub.ended_at_ms.is_none() => "running",
+        Some(_) => "done",
+    };
+    let time = |ms: Option<u64>| ms.map_or(Value::Null, Value::Time);
+    let count = |of: fn(&PoolScrub) -> u64| scrub.map(of);
+    record
+        .wide("scrub", "SCRUB", state)
+        .detail("scrub_pass", "SCRUB PASS", count(|scrub| scrub.pass))
+        .detail("scrub_started_at", "SCRUB STARTED", time(scrub.map(|scrub| scrub.started_at_ms)))
+        .detail("scrub_ended_at", "SCRUB DONE", time(scrub.and_then(|scrub| scrub.ended_at_ms)))
+        .detail("scrubbed_chunks", "CHUNKS COMPARED", count(|scrub| scrub.chunks))
+        .detail("scrub_bad_blocks", "BAD BLOCKS FOUND", count(|scrub| scrub.bad_blocks))
+        .detail("scrub_mismatches", "REPLICA MISMATCHES", count(|scrub| scrub.mismatches))
+        .detail("unreadable_chunks", "UNREADABLE CHUNKS", count(|scrub| scrub.unreadable_chunks))
+}

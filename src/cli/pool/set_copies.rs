@@ -1,0 +1,55 @@
+//! `pflex pool set-copies`: changes a pool's replica count online.
+
+use std::time::{Duration, Instant};
+
+use pflex_proto::pb::{SetCopiesRequest, admin_client::AdminClient};
+
+use super::pg_split::fetch_pool;
+use crate::{
+    cli::CommandEnv,
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Session, change},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    /// The number of copies. Each is stored on a different server or fault set.
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    copies: u32,
+    /// Wait until all replicas are in sync.
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+/// Reducing the count needs confirmation, like a deletion.
+pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: Args) -> Result<(), Failure> {
+    let (Args { copies, wait, confirm }, started) = (args, Instant::now());
+    let what = format!("set the copies of pool {name}");
+    let before = fetch_pool(session, &what, name).await?.pool.unwrap_or_default().copies;
+    let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
+    let action = format!("change the copies of pool {name} from {before} to {copies}");
+    let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
+    let set = async |session: &Session| change!(session, &what, AdminClient.set_copies(request));
+    if run_confirmed(session, confirm, &action, name, set).await?.is_none() {
+        return Ok(());
+    }
+    if copies > before {
+        eprintln!("the new replicas are resyncing; follow the progress with `pflex rebuild list`");
+    }
+    while wait && fetch_pool(session, &what, name).await.map(|row| row.pgs_degraded + row.pgs_unavailable)? > 0 {
+        if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
+            return Err(Failure::new(
+                Exit::TimedOut,
+                format!("{what}: the count is changed, but not all replicas are in sync yet"),
+            )
+            .remedy("follow the progress with `pflex rebuild list`"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! Resolves object ids to names, and builds list requests. An id whose object no longer exists is shown as `#7`.
+
+use std::collections::HashMap;
+
+use pflex_proto::pb::{ListRequest, admin_client::AdminClient, topology_client::TopologyClient};
+
+use crate::{
+    error::Failure,
+    mdm_client::{Freshness, Session, ask},
+};
+
+/// Names of one kind of object.
+#[derive(Default, Debug)]
+pub(crate) struct Names(HashMap<u32, String>);
+
+impl Names {
+    pub(crate) fn name_of(&self, id: u32) -> String {
+        self.0.get(&id).cloned().unwrap_or_else(|| format!("#{id}"))
+    }
+
+    pub(crate) async fn domains(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
+        let reply = ask!(session, "list domains", freshness, AdminClient.list_domains(list_all(freshness)))?;
+        Ok(Self(reply.domains.into_iter().map(|domain| (domain.id, domain.name)).collect()))
+    }
+
+    pub(crate) async fn pools(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
+        let reply = ask!(session, "list pools", freshness, AdminClient.list_pools(list_all(freshness)))?;
+        Ok(Self(reply.pools.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool.name)).collect()))
+    }
+
+    pub(crate) async fn fault_sets(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
+        let reply = ask!(session, "list fault sets", freshness, TopologyClient.list_fault_sets(list_all(freshness)))?;
+        Ok(Self(reply.fault_sets.into_iter().map(|set| (set.id, set.name)).collect()))
+    }
+
+    pub(crate) async fn sdcs(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
+        let reply = ask!(session, "list clients", freshness, AdminClient.list_sdcs(list_all(freshness)))?;
+        Ok(Self(reply.sdcs.into_iter().filter_map(|row| row.sdc).map(|sdc| (sdc.id, sdc.name)).collect()))
+    }
+
+    pub(crate) async fn sds(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
+        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
+        Ok(Self(reply.sds.into_iter().filter_map(|row| row.sds).map(|sds| (sds.id, sds.name)).collect()))
+    }
+
+    /// Names each device `SERVER/ID`.
+    pub(crate) async fn devices(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
+        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
+        let mut names = HashMap::new();
+        for row in reply.sds {
+            let server = row.sds.map(|sds| sds.name).unwrap_or_default();
+            names.extend(row.devices.iter().map(|device| (device.id, format!("{server}/{}", device.id))));
+        }
+        Ok(Self(names))
+    }
+}
+
+/// A request for all objects of a kind.
+pub(crate) fn list_all(freshness: Freshness) -> ListRequest {
+    ListRequest { stale: freshness.is_stale(), name: String::new() }
+}
+
+/// A request for one object; the MDM answers NOT_FOUND if the name is unknown.
+pub(crate) fn list_named(freshness: Freshness, name: &str) -> ListRequest {
+    ListRequest { stale: freshness.is_stale(), name: name.to_owned() }
+}
+
+/// The read consistency that a request asks for.
+pub(crate) fn freshness(request: &ListRequest) -> Freshness {
+    if request.stale { Freshness::Stale } else { Freshness::Linearizable }
+}
+
+/// The single row of a reply to a request by name. An empty reply is reported as "not found".
+pub(crate) fn expect_one<T>(rows: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
+    rows.into_iter().next().ok_or_else(|| {
+        Failure::new(crate::error::Exit::NotFound, format!("{kind} {name} does not exist"))
+            .remedy(format!("see `pflex {kind} list`"))
+    })
+}

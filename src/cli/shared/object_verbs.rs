@@ -1,0 +1,109 @@
+//! Generic `list`, `show`, `rename` and `delete` verbs for named objects such as domains, pools, servers and clients.
+//! Each [`ObjectKind`] defines how its rows are fetched, printed and removed.
+
+use pflex_proto::pb::{DeleteRequest, ListRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient};
+
+use super::{
+    name_lookup::{expect_one, list_all, list_named},
+    watch_flags::ViewArgs,
+};
+use crate::{
+    cli::CommandEnv,
+    confirm::{ConfirmArgs, run_confirmed},
+    error::Failure,
+    mdm_client::{Freshness, Session, change},
+    output::{Document, Record},
+};
+
+/// A kind of object.
+pub(crate) trait ObjectKind {
+    /// The kind's name in messages.
+    const NOUN: &'static str;
+    /// The plural of `NOUN`.
+    const PLURAL: &'static str;
+    /// The noun on the command line.
+    const COMMAND: &'static str;
+    /// The verb that removes an object, and its past participle.
+    const REMOVE: (&'static str, &'static str) = ("delete", "deleted");
+    /// Appended to the confirmation to say what else is removed.
+    const REMOVED_WITH: &'static str = "";
+
+    /// Fetches the requested rows as records. `what` names the operation in errors.
+    async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure>;
+
+    /// Adds the fields that `show` prints but `list` does not.
+    async fn add_details(_: &Session, _: &str, _: Freshness, record: Record) -> Result<Record, Failure> {
+        Ok(record)
+    }
+
+    /// Removes one object.
+    async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure>;
+}
+
+/// Runs the `list` verb.
+pub(crate) async fn list<K: ObjectKind>(env: &CommandEnv, session: &Session, view: &ViewArgs) -> Result<(), Failure> {
+    let what = format!("list {}", K::PLURAL);
+    view.show(env, async || {
+        let records = K::records(session, &what, list_all(view.freshness())).await?;
+        Ok(Document::List(K::PLURAL, records))
+    })
+    .await
+}
+
+/// Runs the `show` verb.
+pub(crate) async fn show<K: ObjectKind>(
+    env: &CommandEnv,
+    session: &Session,
+    name: &str,
+    view: &ViewArgs,
+) -> Result<(), Failure> {
+    view.show(env, async || fetch_document::<K>(session, name, view.freshness()).await).await
+}
+
+/// Prints the object's state after a change.
+pub(crate) async fn print<K: ObjectKind>(env: &CommandEnv, session: &Session, name: &str) -> Result<(), Failure> {
+    env.print(&fetch_document::<K>(session, name, Freshness::Linearizable).await?)
+}
+
+/// Runs the `rename` verb.
+pub(crate) async fn rename<K: ObjectKind>(
+    env: &CommandEnv,
+    session: &Session,
+    kind: RenameKind,
+    name: &str,
+    new_name: &str,
+) -> Result<(), Failure> {
+    let what = format!("rename {} {name}", K::NOUN);
+    let (name, new_name) = (name.to_owned(), new_name.to_owned());
+    let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name: new_name.clone() };
+    change!(session, &what, TopologyClient.rename(request))?;
+    print::<K>(env, session, &new_name).await
+}
+
+/// `remove` or `delete`. Fails before asking for confirmation if the object does not exist.
+pub(crate) async fn remove<K: ObjectKind>(session: &Session, name: &str, args: ConfirmArgs) -> Result<(), Failure> {
+    let (verb, done) = K::REMOVE;
+    let object = format!("{} {name}", K::NOUN);
+    let what = format!("{verb} {object}");
+    let found = K::records(session, &what, list_named(Freshness::Linearizable, name)).await?;
+    expect_one(found, K::COMMAND, name)?;
+    let request = DeleteRequest { request: None, name: name.to_owned() };
+    let remove = async |session: &Session| K::remove(session, &what, request).await;
+    if run_confirmed(session, args, &format!("remove {object}{}", K::REMOVED_WITH), name, remove).await?.is_some() {
+        eprintln!("{object} is {done}");
+    }
+    Ok(())
+}
+
+async fn fetch_document<K: ObjectKind>(
+    session: &Session,
+    name: &str,
+    freshness: Freshness,
+) -> Result<Document, Failure> {
+    let what = format!("show {} {name}", K::NOUN);
+    let records = K::records(session, &what, list_named(freshness, name)).await?;
+    let record = expect_one(records, K::COMMAND, name)?;
+    // `name` may have been an id; use the resolved name.
+    let name = record.name.clone();
+    Ok(Document::One(K::add_details(session, &name, freshness, record).await?))
+}

@@ -1,0 +1,54 @@
+//! The `--stale` and `--watch` flags of read-only commands.
+
+use std::time::Duration;
+
+use crate::{
+    cli::CommandEnv,
+    error::Failure,
+    mdm_client::Freshness,
+    output::{self, Document},
+    units::parse_timeout,
+};
+
+/// Flags of every list, show and status.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub(crate) struct ViewArgs {
+    /// Refresh until interrupted: every 2s, or at the given interval.
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s",
+          value_parser = parse_timeout)]
+    watch: Option<Duration>,
+    /// Read from any MDM, even without a leader. The result may be out of date.
+    #[arg(long)]
+    stale: bool,
+}
+
+impl ViewArgs {
+    pub(crate) fn freshness(&self) -> Freshness {
+        if self.stale { Freshness::Stale } else { Freshness::Linearizable }
+    }
+
+    /// Prints the fetched document once, or repeatedly with `--watch`.
+    pub(crate) async fn show(
+        &self,
+        env: &CommandEnv,
+        fetch: impl AsyncFn() -> Result<Document, Failure>,
+    ) -> Result<(), Failure> {
+        self.repeat(async || env.print(&fetch().await?)).await
+    }
+
+    /// Runs the closure once, or repeatedly with `--watch`. There a failure is printed and the loop continues, so that
+    /// a leader failover can be watched.
+    pub(crate) async fn repeat(&self, render: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
+        let Some(period) = self.watch else { return render().await };
+        loop {
+            output::clear_screen()?;
+            if let Err(failure) = render().await {
+                eprintln!("error: {failure}");
+            }
+            tokio::select! {
+                () = tokio::time::sleep(period) => {}
+                _ = tokio::signal::ctrl_c() => return Ok(()),
+            }
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! `pflex schedule`: manages schedules by which the cluster takes and expires snapshots automatically.
+
+use std::io::{self, IsTerminal as _};
+
+use clap::Subcommand;
+use pflex_common::clock::wall_ms;
+use pflex_mdm::state::model;
+use pflex_proto::pb::{
+    AssignScheduleRequest, Calendar, DeleteRequest, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview,
+    SetScheduleRequest, snapshots_client::SnapshotsClient,
+};
+
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        help::name_completion::NameKind,
+        shared::{
+            name_lookup::{expect_one, freshness, list_named},
+            object_verbs::{self, ObjectKind},
+            watch_flags::ViewArgs,
+        },
+    },
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Record, Value},
+    units::parse_duration,
+};
+
+const DAY_MINUTES: u32 = 24 * 60;
+const FRESH: Freshness = Freshness::Linearizable;
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// Create a snapshot schedule. Add volumes to it with `schedule assign`.
+    #[command(after_help = "Examples:\n  pflex schedule create hourly --every 1h --keep 24,7,4\n  \
+                            pflex schedule create nightly --at 02:30 --on mon-fri --timezone Europe/Berlin --keep 10")]
+    Create {
+        name: String,
+        /// Interval in whole minutes, like 15m, 1h or 1d [default with --at or --on: 1d].
+        #[arg(long, value_name = "TIME", value_parser = parse_minutes, required_unless_present_any = ["at", "on"])]
+        every: Option<u32>,
+        #[command(flatten)]
+        calendar: CalendarArgs,
+        /// Snapshots to keep per retention level. With 24,7, every 24th moves to the second level, which keeps 7.
+        #[arg(long, required = true, value_delimiter = ',', value_name = "N,...")]
+        keep: Vec<u32>,
+        /// Succeed if the schedule already exists with these properties.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// Change a schedule's interval, time or retention. Lists any snapshots that this deletes, and asks at a terminal.
+    #[command(after_help = "Example:\n  pflex schedule set hourly --keep 48")]
+    Set {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+        /// Interval in whole minutes, like 15m, 1h or 1d.
+        #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
+        #[arg(required_unless_present_any = ["keep", "at", "on", "timezone", "any_time"])]
+        every: Option<u32>,
+        #[command(flatten)]
+        calendar: CalendarArgs,
+        /// Remove its time of day, weekdays and time zone.
+        #[arg(long, conflicts_with_all = ["at", "on", "timezone"])]
+        any_time: bool,
+        /// Snapshots to keep per retention level.
+        #[arg(long, value_delimiter = ',', value_name = "N,...")]
+        keep: Option<Vec<u32>>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// List the schedules.
+    #[command(after_help = "Example:\n  pflex schedule list")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a schedule.
+    #[command(after_help = "Example:\n  pflex schedule show hourly")]
+    Show {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Assign volumes to a schedule, replacing their current one. All its volumes are snapshotted at the same instant.
+    #[command(after_help = "Example:\n  pflex schedule assign hourly db wal")]
+    Assign {
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new(), add = NameKind::Schedules.candidates())]
+        name: String,
+        #[arg(required = true, add = NameKind::Volumes.candidates())]
+        volumes: Vec<String>,
+    },
+    /// Remove volumes from their schedule. Their snapshots are kept.
+    #[command(after_help = "Example:\n  pflex schedule unassign db")]
+    Unassign {
+        #[arg(required = true, add = NameKind::Volumes.candidates())]
+        volumes: Vec<String>,
+    },
+    /// Delete a schedule. Its snapshots are kept.
+    #[command(after_help = "Example:\n  pflex schedule delete hourly --yes")]
+    Delete {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct CalendarArgs {
+    /// The time of day. Intervals shorter than a day are aligned to it.
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// Only on these weekdays, like sun, mon,thu or mon-fri.
+    #[arg(long, value_name = "DAYS")]
+    on: Option<String>,
+    /// The time zone of --at and --on, like Europe/Berlin [default: UTC].
+    #[arg(long, alias = "time-zone", value_name = "ZONE")]
+    timezone: Option<String>,
+}
+
+impl CalendarArgs {
+    /// Overlays the given options on `old` and normalizes the result as the MDM does. `None` if no option was given.
+    fn merge_into(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
+        let (Self { at, on, timezone }, old) = (self, old.unwrap_or_default());
+        if at.is_none() && on.is_none() && timezone.is_none() {
+            return Ok(None);
+        }
+        let (at, on, zone) = (at.unwrap_or(old.at), on.unwrap_or(old.on), timezone.unwrap_or(old.time_zone));
+        let new = model::Calendar::parse(&at, &on, &zone).map_err(|why| Failure::new(Exit::Usage, why))?;
+        Ok(Some(Calendar { at: new.at(), on: new.on(), time_zone: new.time_zone }))
+    }
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let changed = match verb {
+        Verb::Create { name, every, calendar, keep, if_not_exists } => {
+            let (every_minutes, calendar) = (every.unwrap_or(DAY_MINUTES), calendar.merge_into(None)?);
+            let same =
+                |now: Schedule| now.every_minutes == every_minutes && now.keep == keep && now.calendar == calendar;
+            if !(if_not_exists && find(&session, &name).await.is_ok_and(same)) {
+                let (what, schedule) = (format!("create schedule {name}"), name.clone());
+                let request = SetScheduleRequest {
+                    schedule,
+                    every_minutes,
+                    keep,
+                    calendar,
+                    must_be_new: true,
+                    ..Default::default()
+                };
+                preview(&session, &what, &request).await?;
+                change!(session, &what, SnapshotsClient.set_schedule(request))?;
+            }
+            name
+        }
+        Verb::Set { name, every, calendar, any_time, keep, confirm } => {
+            let now = find(&session, &name).await?;
+            let request = SetScheduleRequest {
+                schedule: name.clone(),
+                every_minutes: every.unwrap_or(now.every_minutes),
+                keep: keep.unwrap_or_else(|| now.keep.clone()),
+                remove_calendar: any_time && now.calendar.is_some(),
+                calendar: calendar.merge_into(now.calendar.clone())?,
+                ..Default::default()
+            };
+            if !set(&session, &now, request, confirm).await? {
+                return Ok(());
+            }
+            name
+        }
+        Verb::Assign { name, volumes } => {
+            assign(&session, &name, volumes).await?;
+            name
+        }
+        Verb::Unassign { volumes } => return assign(&session, "", volumes).await,
+        Verb::List { view } => return object_verbs::list::<Schedules>(env, &session, &view).await,
+        Verb::Show { name, view } => return object_verbs::show::<Schedules>(env, &session, &name, &view).await,
+        Verb::Delete { name, confirm } => return object_verbs::remove::<Schedules>(&session, &name, confirm).await,
+    };
+    object_verbs::print::<Schedules>(env, &session, &changed).await
+}
+
+/// Returns whether the schedule was changed. Only a change that deletes snapshots must be confirmed.
+async fn set(
+    session: &Session,
+    now: &Schedule,
+    request: SetScheduleRequest,
+    mut args: ConfirmArgs,
+) -> Result<bool, Failure> {
+    let what = format!("change schedule {}", now.name);
+    let is_same = (now.every_minutes, &now.keep) == (request.every_minutes, &request.keep);
+    let action = match preview(session, &what, &request).await? {
+        Some(SchedulePreview { deleted_snapshots, deleted_count: count @ 1.. }) => {
+            eprintln!(
+                "these snapshots will be deleted when the next ones have been taken, unless mapped or protected:"
+            );
+            deleted_snapshots.iter().for_each(|name| eprintln!("  {name}"));
+            if let more @ 1.. = count.saturating_sub(deleted_snapshots.len() as u64) {
+                eprintln!("  and {more} more");
+            }
+            // For compatibility, scripts may lower the retention without `--yes`; they only get the list.
+            args.yes |= !(io::stdin().is_terminal() && io::stderr().is_terminal());
+            format!("{what} and delete {count} of its snapshots")
+        }
+        None if !is_same => {
+            eprintln!("warning: an MDM runs an older release, which may delete old snapshots after this change");
+            args.yes = true;
+            what.clone()
+        }
+        Some(_) | None => {
+            args.yes = true;
+            what.clone()
+        }
+    };
+    let set = async |session: &Session| change!(session, &what, SnapshotsClient.set_schedule(request));
+    Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
+}
+
+/// Returns `None` from an MDM of release 0.3.0. Such a leader would silently drop a calendar, so a request with one is
+/// refused here.
+async fn preview(
+    session: &Session,
+    what: &str,
+    request: &SetScheduleRequest,
+) -> Result<Option<SchedulePreview>, Failure> {
+    match ask!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
+        Err(failure) if failure.is_unimplemented() => match request.calendar {
+            Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: an MDM runs an older release"))
+                .remedy("upgrade all MDMs first")),
+            None => Ok(None),
+        },
+        answer => answer.map(Some),
+    }
+}
+
+async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Result<(), Failure> {
+    for volume in volumes {
+        let request = AssignScheduleRequest { request: None, volume: volume.clone(), schedule: schedule.to_owned() };
+        change!(session, &format!("set the schedule of volume {volume}"), SnapshotsClient.assign_schedule(request))?;
+        match schedule {
+            "" => eprintln!("volume {volume} is on no schedule"),
+            name => eprintln!("volume {volume} is on schedule {name}"),
+        }
+    }
+    Ok(())
+}
+
+async fn find(session: &Session, name: &str) -> Result<Schedule, Failure> {
+    let what = format!("find schedule {name}");
+    expect_one(
+        ask!(session, &what, FRESH, SnapshotsClient.list_schedules(list_named(FRESH, name)))?.schedules,
+        "schedule",
+        name,
+    )
+}
+
+struct Schedules;
+
+impl ObjectKind for Schedules {
+    const NOUN: &'static str = "schedule";
+    const PLURAL: &'static str = "schedules";
+    const COMMAND: &'static str = "schedule";
+
+    async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
+        let fresh = freshness(&request);
+        Ok(ask!(session, what, fresh, SnapshotsClient.list_schedules(request))?
+            .schedules
+            .into_iter()
+            .map(record)
+            .collect())
+    }
+
+    async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
+        let request = DeleteScheduleRequest { request: None, schedule: request.name };
+        change!(session, what, SnapshotsClient.delete_schedule(request)).map(drop)
+    }
+}
+
+fn record(schedule: Schedule) -> Record {
+    let mut volumes: Vec<String> = schedule.volumes.into_values().collect();
+    volumes.sort();
+    let Calendar { at, on, time_zone } = schedule.calendar.unwrap_or_default();
+    let unless_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+    Record::new(&schedule.name)
+        .column("name", "NAME", &schedule.name)
+        .wide("id", "ID", schedule.id)
+        .column("every_minutes", "EVERY (MINUTES)", schedule.every_minutes)
+        .column("keep", "KEEP", schedule.keep)
+        .column("next_at", "NEXT", Value::Time(wall_ms() + schedule.next_in_ms))
+        .column("volumes", "VOLUMES", volumes)
+        .column("at", "AT", unless_empty(at))
+        .column("on", "ON", unless_empty(on))
+        .column("time_zone", "TIME ZONE", unless_empty(time_zone))
+        .column("state", "STATE", if schedule.failure.is_empty() { "ok" } else { "failing" })
+        .detail("failure", "FAILURE", unless_empty(schedule.failure))
+}
+
+fn parse_minutes(text: &str) -> Result<u32, String> {
+    let ms = parse_duration(text)?.as_millis();
+    let minutes = u32::try_from(ms / 60_000).ok().filter(|_| ms.is_multiple_of(60_000));
+    minutes.ok_or_else(|| "the interval must be whole minutes, like 15m, 1h or 1d".to_owned())
+}

@@ -1,0 +1,127 @@
+//! Collects the cluster's part of a support bundle: state, events, and each process's health and metrics.
+//!
+//! The state is the `-o json` output of this program's own commands, so its keys are the documented ones.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use pflex_common::net::{Endpoint, TlsContext, fetch_page};
+use pflex_proto::pb::Component;
+use tokio::process::Command;
+
+use super::{Archive, CommandEnv, Part, output_of};
+use crate::{
+    cli::{cluster::fetch_status, health::component_columns},
+    console_client::Console,
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session},
+};
+
+const STATE_COMMANDS: [&str; 17] = [
+    "status",
+    "cluster status",
+    "cluster authority list",
+    "health",
+    "topology",
+    "domain list",
+    "fault-set list",
+    "pool list",
+    "pg list",
+    "sds list",
+    "device list",
+    "sdc list",
+    "volume list",
+    "rebuild list",
+    "settings list",
+    "limits",
+    "why cluster",
+];
+/// Metrics that the console stores at a finer resolution than the MDMs.
+const CONSOLE_SERIES: [&str; 6] = [
+    "reads_per_second",
+    "writes_per_second",
+    "read_bytes_per_second",
+    "written_bytes_per_second",
+    "latency_p50_us",
+    "latency_p99_us",
+];
+/// The MDMs keep one sample per minute for a day.
+const MAX_SAMPLES: u64 = 1_440;
+/// Pages are fetched concurrently and with a timeout, so a rack that is down delays the bundle by only seconds.
+const MAX_CONCURRENT_PAGES: usize = 32;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn collect(archive: &mut Archive, since: Duration, env: &CommandEnv) -> Result<(), Failure> {
+    let (session, fresh, components) = match connect(env).await {
+        Ok(reached) => reached,
+        Err(failure) => return archive.add("cluster", Err(failure.to_string())),
+    };
+    if fresh.is_stale() {
+        archive
+            .add("leader", Err("the cluster has no leader; the state was read from one MDM and may be stale".into()))?;
+    }
+    let state = STATE_COMMANDS.map(|words| (format!("cluster/{}.json", words.replace(' ', "-")), words.to_owned()));
+    let samples = (since.as_secs() / 60).clamp(1, MAX_SAMPLES);
+    let history = [
+        ("cluster/events.json".to_owned(), format!("event list --limit 4096 --since {}ms", since.as_millis())),
+        ("metrics/history.json".to_owned(), format!("health history --limit {samples}")),
+    ];
+    for (name, words) in state.into_iter().chain(history) {
+        archive.add(&name, run_subcommand(&words, fresh, env).await)?;
+    }
+
+    let wanted = components.iter().flat_map(|one| [(one, "health", "json"), (one, "metrics", "txt")]);
+    let pages = stream::iter(wanted).map(|(one, path, extension)| async move {
+        (
+            format!("{path}/{}/{}.{extension}", component_columns::kind(one), one.name),
+            fetch_component_page(one, path, &env.tls).await,
+        )
+    });
+    let mut pages = pages.buffer_unordered(MAX_CONCURRENT_PAGES);
+    while let Some((name, part)) = pages.next().await {
+        archive.add(&name, part)?;
+    }
+    let console = fetch_console_data(session, since, env).await;
+    archive.add("metrics/console.json", console.map_err(|failure| failure.to_string()))
+}
+
+/// Fetches the components from the leader, or from any MDM if there is no leader.
+async fn connect(env: &CommandEnv) -> Result<(Session, Freshness, Vec<Component>), Failure> {
+    let session = env.session()?;
+    let (fresh, status) = match fetch_status(&session, Freshness::Linearizable).await {
+        Err(failure) if matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut) => {
+            (Freshness::Stale, fetch_status(&session, Freshness::Stale).await?)
+        }
+        answer => (Freshness::Linearizable, answer?),
+    };
+    Ok((session, fresh, status.components))
+}
+
+async fn run_subcommand(words: &str, fresh: Freshness, env: &CommandEnv) -> Part {
+    let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
+    command.args(words.split(' ')).args(["-o", "json"]).args(fresh.is_stale().then_some("--stale"));
+    command.args(env.target.mdm.iter().map(|mdm| format!("--mdm={mdm}")));
+    command.args(env.target.context.iter().map(|context| format!("--context={context}")));
+    command.args(env.options.timeout.map(|timeout| format!("--timeout={}ms", timeout.as_millis())));
+    output_of(&mut command).await
+}
+
+async fn fetch_component_page(component: &Component, path: &str, tls: &TlsContext) -> Part {
+    let addresses = component.addresses.clone().unwrap_or_default();
+    let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };
+    let endpoint: Endpoint = address.parse().map_err(|_| "it has never registered")?;
+    match tokio::time::timeout(PAGE_TIMEOUT, fetch_page(&endpoint, &format!("/{path}"), tls)).await {
+        Ok(answer) => answer.map(|(_, body)| body).map_err(|error| format!("{endpoint}: {error}")),
+        Err(_) => Err(format!("{endpoint} did not answer")),
+    }
+}
+
+async fn fetch_console_data(session: Session, since: Duration, env: &CommandEnv) -> Result<Vec<u8>, Failure> {
+    let console = Console::resolve(session, None, &env.target)?;
+    let mut all = serde_json::json!({"alerts": console.get("list alerts", "alerts").await?});
+    for series in CONSOLE_SERIES {
+        all[series] =
+            console.get("read samples", &format!("samples?metric={series}&range_s={}", since.as_secs())).await?;
+    }
+    Ok(all.to_string().into())
+}

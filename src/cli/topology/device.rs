@@ -1,0 +1,221 @@
+//! `pflex device`: manages the disks that storage servers have registered.
+
+use clap::Subcommand;
+use pflex_proto::{
+    ids::DeviceUuid,
+    pb::{
+        AssignDeviceRequest, Device, RemoveDeviceRequest, ResetDeviceRequest, admin_client::AdminClient,
+        recovery_client::RecoveryClient, topology_client::TopologyClient,
+    },
+};
+
+use super::{device_stats, drain};
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        help::name_completion::NameKind,
+        shared::{
+            name_lookup::{Names, list_all, list_named},
+            watch_flags::ViewArgs,
+        },
+    },
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Document, Record, Value},
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// List the devices.
+    #[command(after_help = "Example:\n  pflex device list --sds sds1")]
+    List {
+        /// Only devices of this server.
+        #[arg(long, value_name = "NAME", add = NameKind::Servers.candidates())]
+        sds: Option<String>,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show live IOPS, throughput, latency and usage of devices, as reported by their servers.
+    #[command(
+        after_help = "Rates cover the last ten seconds. Latencies are in microseconds, since the server started.\n\n\
+                      Example:\n  pflex device stats --sds sds1 -o wide --watch"
+    )]
+    Stats {
+        /// Only devices of this server.
+        #[arg(long, value_name = "NAME", add = NameKind::Servers.candidates())]
+        sds: Option<String>,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Add an empty device to a pool. A server registers the devices listed in its configuration.
+    #[command(after_help = "Example:\n  pflex device add 3 --pool fast")]
+    Add {
+        /// The device id, as shown by `device list`.
+        id: u32,
+        /// The pool; it must be in the protection domain of the server.
+        #[arg(long, add = NameKind::Pools.candidates())]
+        pool: String,
+        /// Succeed if the device is already in that pool.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// Move all replicas off a device so that it can be removed.
+    #[command(after_help = "Refused if the other devices of its pool cannot hold its replicas.\n\n\
+        Example:\n  pflex device drain 3 --wait\n  pflex device remove 3 --yes")]
+    Drain {
+        /// The device id, as shown by `device list`.
+        id: u32,
+        #[command(flatten)]
+        how: drain::Args,
+    },
+    /// Discard the data on a device that its server refuses, and reinitialize it as empty.
+    #[command(
+        after_help = "A server refuses a device that lacks acknowledged writes: the data directory is not the one\n\
+                      the device was used with, or the device's files are older than those last in service. The\n\
+                      device returns to service automatically when the right files are back, and is reinitialized\n\
+                      automatically once every placement group (PG) on it is served by another replica. Use this\n\
+                      command when neither will happen: data held only by this device is lost. PGs without another\n\
+                      in-sync replica stay unavailable until one is promoted (`pflex pg force-promote`).\n\n\
+                      With --as-it-is the device serves its older files instead, and only writes acknowledged\n\
+                      after them are lost.\n\n\
+                      Example:\n  pflex device reset 3 --dry-run\n  pflex device reset 3 --yes"
+    )]
+    Reset {
+        /// The device id, as shown by `device list`.
+        id: u32,
+        /// Keep serving its older files instead of erasing it.
+        #[arg(long)]
+        as_it_is: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Remove a device that holds no replicas. It must be formatted before a server can use it again.
+    #[command(after_help = "Example:\n  pflex device remove 3 --yes")]
+    Remove {
+        /// The device id, as shown by `device list`.
+        id: u32,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    match verb {
+        Verb::List { sds, view } => list(env, &session, sds, &view).await,
+        Verb::Stats { sds, view } => device_stats::show(env, &session, sds, &view).await,
+        Verb::Add { id, pool, if_not_exists } => {
+            let what = format!("add device {id} to pool {pool}");
+            let request = AssignDeviceRequest { request: None, device_id: id, pool, if_not_exists };
+            change!(session, &what, TopologyClient.assign_device(request))?;
+            env.print(&Document::One(find(&session, id).await?))
+        }
+        Verb::Drain { id, how } => {
+            drain::run(env, &session, &drain::DrainTarget::Device(id), &how).await?;
+            env.print(&Document::One(find(&session, id).await?))
+        }
+        Verb::Reset { id, as_it_is, confirm } => reset(&session, id, as_it_is, confirm).await,
+        Verb::Remove { id, confirm } => {
+            find(&session, id).await?;
+            let (what, request) = (format!("remove device {id}"), RemoveDeviceRequest { request: None, device_id: id });
+            let remove = async |session: &Session| change!(session, &what, TopologyClient.remove_device(request));
+            if run_confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
+                eprintln!("device {id} is removed");
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Resets a refused device, after showing what would be lost and asking for confirmation.
+async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs) -> Result<(), Failure> {
+    let what = format!("reset device {id}");
+    let preview = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
+    let impact = change!(session, &what, RecoveryClient.reset_device(preview))?;
+    eprintln!("server {} refuses {}: {}", impact.sds, impact.path, impact.refused);
+    let lost = match impact.needed.len() {
+        0 => "no data is lost: every placement group on it is served by another replica".to_owned(),
+        groups => format!(
+            "{groups} placement groups have no other serving replica, and volumes {} have data in them",
+            impact.volumes.join(", ")
+        ),
+    };
+    let action = match as_it_is {
+        true => {
+            format!("serve the older files of device {id} on server {} and lose all later writes ({lost})", impact.sds)
+        }
+        false => format!("permanently erase device {id} on server {} ({lost})", impact.sds),
+    };
+    let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
+    let reset = async |session: &Session| change!(session, &what, RecoveryClient.reset_device(request));
+    if run_confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
+        let becomes = if as_it_is { "serves its older files" } else { "is reinitialized as empty" };
+        eprintln!(
+            "device {id} {becomes} once server {} applies the reset, within seconds if it is running",
+            impact.sds
+        );
+    }
+    Ok(())
+}
+
+/// Fetches the device's current record.
+async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
+    let fresh = Freshness::Linearizable;
+    let pools = Names::pools(session, fresh).await?;
+    let reply = ask!(session, "list devices", fresh, AdminClient.list_sds(list_all(fresh)))?;
+    let mut rows = reply.sds.iter().flat_map(|row| {
+        let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
+        row.devices.iter().map(move |device| (device, server))
+    });
+    let found = rows.find(|(device, _)| device.id == id).map(|(device, server)| record(device, server, &pools));
+    found.ok_or_else(|| {
+        Failure::new(Exit::NotFound, format!("device {id} does not exist"))
+            .remedy("list devices with `pflex device list`")
+    })
+}
+
+async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
+    view.show(env, async || {
+        let fresh = view.freshness();
+        let pools = Names::pools(session, fresh).await?;
+        let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
+        let reply = ask!(session, "list devices", fresh, AdminClient.list_sds(request))?;
+        let mut records = Vec::new();
+        for row in &reply.sds {
+            let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
+            records.extend(row.devices.iter().map(|device| record(device, server, &pools)));
+        }
+        Ok(Document::List("devices", records))
+    })
+    .await
+}
+
+fn record(device: &Device, server: &str, pools: &Names) -> Record {
+    Record::new(device.id)
+        .column("id", "ID", device.id)
+        .column("sds", "SDS", server)
+        .column("pool", "POOL", Some(device.pool_id).filter(|id| *id != 0).map(|id| pools.name_of(id)))
+        .column("path", "PATH", &device.path)
+        .column("in_service", "IN SERVICE", device.alive)
+        .column("draining", "DRAINING", device.draining_since_ms.is_some())
+        .hidden("draining_since", device.draining_since_ms.map_or(Value::Null, Value::Time))
+        .column("capacity_bytes", "CAPACITY", Value::Bytes(device.capacity_bytes))
+        .column("incarnation", "INCARNATION", device.incarnation)
+        .column(
+            "slow",
+            "SLOW",
+            Some(&device.slow).filter(|why| !why.is_empty()).map_or(Value::Null, |why| Value::from(why.as_str())),
+        )
+        .wide("refused", "REFUSED", Some(device.refused.as_str()).filter(|why| !why.is_empty()))
+        .wide("uuid", "UUID", DeviceUuid::from_slice(&device.uuid).ok().map(|uuid| uuid.to_string()))
+}

@@ -1,0 +1,120 @@
+//! `pflex device stats`: live device statistics, fetched from each server's management port.
+
+use pflex_common::net::TlsContext;
+use pflex_proto::pb::{DeviceStats, Latency, SdsRow, admin_client::AdminClient};
+
+use crate::{
+    cli::{
+        CommandEnv,
+        shared::{
+            name_lookup::{list_all, list_named},
+            watch_flags::ViewArgs,
+        },
+    },
+    daemon_probe,
+    error::Failure,
+    mdm_client::{Session, ask},
+    output::{Document, Record, Value},
+    units::format_size,
+};
+
+pub(crate) async fn show(
+    env: &CommandEnv,
+    session: &Session,
+    sds: Option<String>,
+    view: &ViewArgs,
+) -> Result<(), Failure> {
+    view.show(env, async || {
+        let fresh = view.freshness();
+        let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
+        let rows = ask!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
+        let answers = futures::future::join_all(rows.iter().map(|row| server_records(row, session.tls()))).await;
+        Ok(Document::List("devices", answers.into_iter().flatten().collect()))
+    })
+    .await
+}
+
+async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
+    let Some(sds) = &row.sds else { return Vec::new() };
+    let who = format!("server {}", sds.name);
+    let Some(stats) = daemon_probe::for_table(&who, sds.addresses.as_ref(), tls, daemon_probe::server).await else {
+        return Vec::new();
+    };
+    for device in &stats.refused {
+        eprintln!("{who}: {} is refused and left unchanged: {}", device.path, device.why);
+    }
+    stats.devices.iter().map(|device| record(&sds.name, device)).collect()
+}
+
+fn record(sds: &str, device: &DeviceStats) -> Record {
+    let rates = device.rates.unwrap_or_default();
+    let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
+    let p = |of: &str, part: f64| quantile(&device.latencies, of, part).map_or(Value::Null, Value::from);
+    let fill = match device.journal_bytes {
+        0 => 0,
+        bytes => device.journal_used_bytes.saturating_mul(100) / bytes,
+    };
+    Record::new(device.device_id)
+        .column("id", "ID", device.device_id)
+        .column("sds", "SDS", sds)
+        .column("reads_per_second", "READS/S", rates.reads_per_second.round() as u64)
+        .column("writes_per_second", "WRITES/S", rates.writes_per_second.round() as u64)
+        .column("read_rate", "READ", per_second(rates.read_bytes_per_second))
+        .hidden("read_bytes_per_second", rates.read_bytes_per_second.round() as u64)
+        .column("write_rate", "WRITTEN", per_second(rates.written_bytes_per_second))
+        .hidden("written_bytes_per_second", rates.written_bytes_per_second.round() as u64)
+        .column("read_p99_us", "READ P99 US", p("client.read", 0.99))
+        .column("write_p99_us", "WRITE P99 US", p("client.write", 0.99))
+        .wide("read_p50_us", "READ P50 US", p("client.read", 0.5))
+        .wide("write_p50_us", "WRITE P50 US", p("client.write", 0.5))
+        .wide("disk_read_p99_us", "DISK READ P99 US", p("disk.read", 0.99))
+        .wide("disk_journal_p99_us", "JOURNAL P99 US", p("disk.journal", 0.99))
+        .wide("disk_sync_p99_us", "SYNC P99 US", p("disk.sync", 0.99))
+        .wide("resync_rate", "RESYNC", per_second(rates.resync_bytes_per_second))
+        .hidden("resync_bytes_per_second", rates.resync_bytes_per_second.round() as u64)
+        .column("used_bytes", "USED", Value::Bytes(device.used_bytes))
+        .column("capacity_bytes", "CAPACITY", Value::Bytes(device.capacity_bytes))
+        .wide("journal_percent", "JOURNAL %", fill)
+        .column("why", "PROBLEM", &device.why)
+}
+
+/// The latency quantile `part` of operation `of`, in microseconds, since the process started.
+pub(crate) fn quantile(latencies: &[Latency], of: &str, part: f64) -> Option<u64> {
+    let found = latencies.iter().find(|latency| latency.of == of)?;
+    let buckets = found.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
+    pflex_common::histogram::Snapshot { sum_us: found.sum_us, buckets }.quantile_us(part)
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{DeviceRates, LatencyBucket};
+
+    use super::*;
+    use crate::output::{Format, render};
+
+    #[test]
+    fn device_stats_become_a_row() {
+        let bucket = |most_us, count| LatencyBucket { most_us, count };
+        let device = DeviceStats {
+            device_id: 3,
+            rates: Some(DeviceRates { writes_per_second: 1234.4, written_bytes_per_second: 5e6, ..Default::default() }),
+            latencies: vec![Latency {
+                of: "client.write".into(),
+                sum_us: 0,
+                buckets: vec![bucket(399, 98), bucket(511, 1), bucket(9_999, 1)],
+            }],
+            journal_bytes: 1000,
+            journal_used_bytes: 370,
+            why: "it is full".into(),
+            ..Default::default()
+        };
+        let list = Document::List("devices", vec![record("sds1", &device)]);
+        let json = render(&list, Format::Json);
+        for part in
+            ["\"writes_per_second\": 1234", "\"write_p99_us\": 511", "\"read_p99_us\": null", "\"journal_percent\": 37"]
+        {
+            assert!(json.contains(part), "no {part:?} in {json}");
+        }
+        assert!(render(&list, Format::Table).contains("it is full"));
+    }
+}

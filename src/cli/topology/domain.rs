@@ -1,0 +1,110 @@
+//! `pflex domain`: manages protection domains. All replicas of a pool stay within one domain.
+
+use clap::Subcommand;
+use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, ListRequest, RenameKind, admin_client::AdminClient};
+
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        help::name_completion::NameKind,
+        shared::{
+            name_lookup::freshness,
+            object_verbs::{self, ObjectKind},
+            watch_flags::ViewArgs,
+        },
+    },
+    confirm::ConfirmArgs,
+    error::Failure,
+    mdm_client::{Session, ask, change},
+    output::Record,
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// Create a protection domain.
+    #[command(after_help = "Example:\n  pflex domain create row-a")]
+    Create {
+        name: String,
+        /// Succeed if the domain already exists.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// List the protection domains.
+    #[command(after_help = "Example:\n  pflex domain list -o name")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a protection domain.
+    #[command(after_help = "Example:\n  pflex domain show default")]
+    Show {
+        #[arg(add = NameKind::Domains.candidates())]
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Rename a protection domain.
+    #[command(after_help = "Example:\n  pflex domain rename row-a row-b")]
+    Rename {
+        #[arg(add = NameKind::Domains.candidates())]
+        name: String,
+        new_name: String,
+    },
+    /// Delete an empty protection domain.
+    #[command(after_help = "Example:\n  pflex domain delete row-a --yes")]
+    Delete {
+        #[arg(add = NameKind::Domains.candidates())]
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    match verb {
+        Verb::Create { name, if_not_exists } => {
+            let what = format!("create domain {name}");
+            let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
+            change!(session, &what, AdminClient.create_domain(request))?;
+            object_verbs::print::<Domains>(env, &session, &name).await
+        }
+        Verb::List { view } => object_verbs::list::<Domains>(env, &session, &view).await,
+        Verb::Show { name, view } => object_verbs::show::<Domains>(env, &session, &name, &view).await,
+        Verb::Rename { name, new_name } => {
+            object_verbs::rename::<Domains>(env, &session, RenameKind::Domain, &name, &new_name).await
+        }
+        Verb::Delete { name, confirm } => object_verbs::remove::<Domains>(&session, &name, confirm).await,
+    }
+}
+
+struct Domains;
+
+impl ObjectKind for Domains {
+    const NOUN: &'static str = "domain";
+    const PLURAL: &'static str = "domains";
+    const COMMAND: &'static str = "domain";
+
+    async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
+        let fresh = freshness(&request);
+        let reply = ask!(session, what, fresh, AdminClient.list_domains(request))?;
+        Ok(reply.domains.iter().map(record).collect())
+    }
+
+    async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
+        change!(session, what, AdminClient.delete_domain(request)).map(drop)
+    }
+}
+
+fn record(domain: &Domain) -> Record {
+    Record::new(&domain.name).column("name", "NAME", &domain.name).column("id", "ID", domain.id)
+}

@@ -1,0 +1,122 @@
+//! `pflex sds drain` and `pflex device drain`: empties a server or device before its removal. The MDM checks that the
+//! remaining devices can hold the replicas and moves them without ever reducing redundancy.
+
+use std::time::{Duration, Instant};
+
+use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest, topology_client::TopologyClient};
+
+use crate::{
+    cli::CommandEnv,
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
+    units::format_duration,
+};
+
+/// Default timeout of `--wait`: moving all replicas off a server takes hours.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    /// Wait until all replicas have moved [default limit: 24h].
+    #[arg(long, conflicts_with = "cancel")]
+    wait: bool,
+    /// Cancel the drain. Replicas that have not moved yet stay in place.
+    #[arg(long)]
+    cancel: bool,
+}
+
+/// The server or device to drain.
+#[derive(Debug)]
+pub(crate) enum DrainTarget {
+    Sds(String),
+    Device(u32),
+}
+
+impl DrainTarget {
+    fn label(&self) -> String {
+        match self {
+            Self::Sds(name) => format!("server {name}"),
+            Self::Device(id) => format!("device {id}"),
+        }
+    }
+
+    /// The `sds` and `device_id` fields of a request.
+    fn request_fields(&self) -> (String, u32) {
+        match self {
+            Self::Sds(name) => (name.clone(), 0),
+            Self::Device(id) => (String::new(), *id),
+        }
+    }
+
+    /// The command that removes the target once it is empty.
+    fn remove_command(&self) -> String {
+        match self {
+            Self::Sds(name) => format!("`pflex sds remove {name}`"),
+            Self::Device(id) => format!("`pflex device remove {id}`"),
+        }
+    }
+}
+
+pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarget, args: &Args) -> Result<(), Failure> {
+    let (label, (sds, device_id)) = (object.label(), object.request_fields());
+    let what = format!("drain {label}");
+    let request = DrainRequest { request: None, sds, device_id, cancel: args.cancel };
+    let mut reply = change!(session, &what, TopologyClient.drain(request))?;
+    if args.cancel {
+        eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
+        return Ok(());
+    }
+    let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
+    let deadline = Instant::now() + limit;
+    let mut last_message = String::new();
+    while args.wait && reply.copies_left > 0 {
+        let missing = progress(&reply);
+        if Instant::now() >= deadline {
+            let why = format!("{what}: timed out after {}: {missing}", format_duration(limit));
+            return Err(
+                Failure::new(Exit::TimedOut, why).remedy("the drain continues; follow it with `pflex rebuild list`")
+            );
+        }
+        if missing != last_message {
+            eprintln!("{label}: {missing}");
+            last_message = missing;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (sds, device_id) = object.request_fields();
+        let fresh = Freshness::Linearizable;
+        reply =
+            ask!(session, &what, fresh, TopologyClient.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
+        if !reply.draining {
+            return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
+        }
+    }
+    match reply.copies_left {
+        0 => eprintln!("{label} is empty; remove it with {}", object.remove_command()),
+        _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
+    }
+    Ok(())
+}
+
+pub(crate) fn progress(reply: &DrainReply) -> String {
+    let copies =
+        if reply.copies_left == 1 { "1 replica".to_owned() } else { format!("{} replicas", reply.copies_left) };
+    match reply.waits_for.as_slice() {
+        [] => format!("{copies} left"),
+        waits => format!("{copies} left ({})", waits.join("; ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_shows_remaining_replicas_and_blockers() {
+        let reply = DrainReply { draining: true, copies_left: 1, waits_for: Vec::new() };
+        assert_eq!(progress(&reply), "1 replica left");
+        let waits_for = vec!["2 replicas cannot move: their PGs are unavailable".to_owned()];
+        let reply = DrainReply { copies_left: 5, waits_for, ..reply };
+        assert_eq!(progress(&reply), "5 replicas left (2 replicas cannot move: their PGs are unavailable)");
+    }
+}

@@ -1,0 +1,122 @@
+//! `pflex fault-set`: manages sets of servers that fail together, such as a rack. A fault set never holds two replicas
+//! of the same data.
+
+use clap::Subcommand;
+use pflex_proto::pb::{
+    CreateFaultSetRequest, DeleteRequest, FaultSetRow, ListRequest, RenameKind, topology_client::TopologyClient,
+};
+
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        help::name_completion::NameKind,
+        shared::{
+            name_lookup::{Names, freshness},
+            object_verbs::{self, ObjectKind},
+            watch_flags::ViewArgs,
+        },
+    },
+    confirm::ConfirmArgs,
+    error::Failure,
+    mdm_client::{Session, ask, change},
+    output::Record,
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// Create a fault set. Add servers to it with `sds add --fault-set`.
+    #[command(after_help = "Example:\n  pflex fault-set create rack1 --domain default")]
+    Create {
+        name: String,
+        /// Its protection domain [default: the only domain].
+        #[arg(long, add = NameKind::Domains.candidates())]
+        domain: Option<String>,
+        /// Succeed if the fault set already exists.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// List the fault sets.
+    #[command(after_help = "Example:\n  pflex fault-set list")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a fault set.
+    #[command(after_help = "Example:\n  pflex fault-set show rack1")]
+    Show {
+        #[arg(add = NameKind::FaultSets.candidates())]
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Rename a fault set.
+    #[command(after_help = "Example:\n  pflex fault-set rename rack1 rack-a")]
+    Rename {
+        #[arg(add = NameKind::FaultSets.candidates())]
+        name: String,
+        new_name: String,
+    },
+    /// Delete a fault set that has no servers.
+    #[command(after_help = "Example:\n  pflex fault-set delete rack1 --yes")]
+    Delete {
+        #[arg(add = NameKind::FaultSets.candidates())]
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    match verb {
+        Verb::Create { name, domain, if_not_exists } => {
+            let what = format!("create fault set {name}");
+            let domain = domain.unwrap_or_default();
+            let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
+            change!(session, &what, TopologyClient.create_fault_set(request))?;
+            object_verbs::print::<FaultSets>(env, &session, &name).await
+        }
+        Verb::List { view } => object_verbs::list::<FaultSets>(env, &session, &view).await,
+        Verb::Show { name, view } => object_verbs::show::<FaultSets>(env, &session, &name, &view).await,
+        Verb::Rename { name, new_name } => {
+            object_verbs::rename::<FaultSets>(env, &session, RenameKind::FaultSet, &name, &new_name).await
+        }
+        Verb::Delete { name, confirm } => object_verbs::remove::<FaultSets>(&session, &name, confirm).await,
+    }
+}
+
+struct FaultSets;
+
+impl ObjectKind for FaultSets {
+    const NOUN: &'static str = "fault set";
+    const PLURAL: &'static str = "fault sets";
+    const COMMAND: &'static str = "fault-set";
+
+    async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
+        let fresh = freshness(&request);
+        let domains = Names::domains(session, fresh).await?;
+        let reply = ask!(session, what, fresh, TopologyClient.list_fault_sets(request))?;
+        Ok(reply.fault_sets.iter().map(|row| record(row, &domains)).collect())
+    }
+
+    async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
+        change!(session, what, TopologyClient.delete_fault_set(request)).map(drop)
+    }
+}
+
+fn record(row: &FaultSetRow, domains: &Names) -> Record {
+    Record::new(&row.name)
+        .column("name", "NAME", &row.name)
+        .wide("id", "ID", row.id)
+        .column("domain", "DOMAIN", domains.name_of(row.domain_id))
+        .column("sds", "SERVERS", row.sds.clone())
+}

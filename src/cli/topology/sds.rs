@@ -1,0 +1,201 @@
+//! `pflex sds`: manages storage servers; with `--config` and no verb, runs the server daemon.
+
+use clap::Subcommand;
+use pflex_proto::pb::{
+    ComponentKind, CreateSdsRequest, DeleteRequest, ListRequest, RenameKind, SdsRow, admin_client::AdminClient,
+};
+
+use super::{drain, maintenance};
+use crate::{
+    cli::{
+        CommandEnv, Target,
+        health::component_columns,
+        help::name_completion::NameKind,
+        shared::{
+            name_lookup::{Names, freshness},
+            object_verbs::{self, ObjectKind},
+            watch_flags::ViewArgs,
+        },
+    },
+    confirm::ConfirmArgs,
+    daemon::SdsArgs,
+    error::Failure,
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Record, Value},
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true, after_help = "Example:\n  pflex sds --config /etc/pflex/sds.toml")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(flatten)]
+    pub(crate) daemon: SdsArgs,
+    #[command(subcommand)]
+    pub(crate) verb: Option<Verb>,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// List the storage servers.
+    #[command(after_help = "Example:\n  pflex sds list --watch")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a storage server.
+    #[command(after_help = "Example:\n  pflex sds show sds1")]
+    Show {
+        #[arg(add = NameKind::Servers.candidates())]
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Add a storage server by name. Its process registers when it starts.
+    #[command(after_help = "Example:\n  pflex sds add sds4 --domain default")]
+    Add {
+        name: String,
+        /// The protection domain it belongs to.
+        #[arg(long, add = NameKind::Domains.candidates())]
+        domain: String,
+        /// Its fault set, shared by servers that fail together [default: none; it fails independently].
+        #[arg(long, add = NameKind::FaultSets.candidates())]
+        fault_set: Option<String>,
+        /// Succeed if the server already exists.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// Rename a storage server. The old name stays valid until its process registers under the new one.
+    #[command(after_help = "Example:\n  pflex sds rename sds4 rack2-sds1")]
+    Rename {
+        #[arg(add = NameKind::Servers.candidates())]
+        name: String,
+        new_name: String,
+    },
+    /// Enter or exit maintenance mode, for a planned stop of a storage server.
+    #[command(
+        arg_required_else_help = true,
+        after_help = "Example:\n  pflex sds maintenance enter sds1 --wait\n  pflex sds maintenance enter sds1 --protected --wait\n  pflex sds maintenance exit sds1 --wait"
+    )]
+    Maintenance {
+        #[command(subcommand)]
+        verb: maintenance::Verb,
+    },
+    /// Move all replicas off a storage server so that it can be removed.
+    #[command(
+        after_help = "Refused if the other servers cannot hold its replicas. The drain runs in the background, a\n\
+                      few placement groups at a time, and never reduces redundancy. The server gets no new\n\
+                      replicas.\n\n\
+                      Example:\n  pflex sds drain sds4 --wait\n  pflex sds remove sds4 --yes"
+    )]
+    Drain {
+        #[arg(add = NameKind::Servers.candidates())]
+        name: String,
+        #[command(flatten)]
+        how: drain::Args,
+    },
+    /// Remove a storage server that has no devices or has been drained.
+    #[command(after_help = "Example:\n  pflex sds remove sds4 --yes")]
+    Remove {
+        #[arg(add = NameKind::Servers.candidates())]
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    match verb {
+        Verb::List { view } => object_verbs::list::<Servers>(env, &session, &view).await,
+        Verb::Show { name, view } => object_verbs::show::<Servers>(env, &session, &name, &view).await,
+        Verb::Add { name, domain, fault_set, if_not_exists } => {
+            let what = format!("add server {name}");
+            let fault_set = fault_set.unwrap_or_default();
+            let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
+            change!(session, &what, AdminClient.create_sds(request))?;
+            object_verbs::print::<Servers>(env, &session, &name).await
+        }
+        Verb::Rename { name, new_name } => {
+            object_verbs::rename::<Servers>(env, &session, RenameKind::Sds, &name, &new_name).await
+        }
+        Verb::Maintenance { verb } => {
+            let name = maintenance::run(verb, env, &session).await?;
+            object_verbs::print::<Servers>(env, &session, &name).await
+        }
+        Verb::Drain { name, how } => {
+            drain::run(env, &session, &drain::DrainTarget::Sds(name.clone()), &how).await?;
+            object_verbs::print::<Servers>(env, &session, &name).await
+        }
+        Verb::Remove { name, confirm } => object_verbs::remove::<Servers>(&session, &name, confirm).await,
+    }
+}
+
+struct Servers;
+
+impl ObjectKind for Servers {
+    const NOUN: &'static str = "server";
+    const PLURAL: &'static str = "servers";
+    const COMMAND: &'static str = "sds";
+    const REMOVE: (&'static str, &'static str) = ("remove", "removed");
+    const REMOVED_WITH: &'static str = " and its replicas";
+
+    async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
+        let fresh = freshness(&request);
+        let domains = Names::domains(session, fresh).await?;
+        let sets = Names::fault_sets(session, fresh).await?;
+        let reply = ask!(session, what, fresh, AdminClient.list_sds(request))?;
+        Ok(reply.sds.iter().map(|row| record(row, &domains, &sets)).collect())
+    }
+
+    async fn add_details(session: &Session, name: &str, fresh: Freshness, record: Record) -> Result<Record, Failure> {
+        let starts = component_columns::fetch_registrations(session, ComponentKind::Sds, name, fresh).await?;
+        Ok(component_columns::with_registrations(record, &starts))
+    }
+
+    async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
+        change!(session, what, AdminClient.delete_sds(request)).map(drop)
+    }
+}
+
+/// Describes each device that the server refuses to use, with the reason.
+fn refused_devices(row: &SdsRow) -> Vec<String> {
+    let refused = row.devices.iter().filter(|device| !device.refused.is_empty());
+    refused.map(|device| format!("device {} ({}): {}", device.id, device.path, device.refused)).collect()
+}
+
+/// Whether all devices of the server are draining.
+fn is_draining(row: &SdsRow) -> bool {
+    !row.devices.is_empty() && row.devices.iter().all(|device| device.draining_since_ms.is_some())
+}
+
+fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
+    let sds = row.sds.clone().unwrap_or_default();
+    let addresses = sds.addresses.unwrap_or_default();
+    let record = Record::new(&sds.name)
+        .column("name", "NAME", &sds.name)
+        .wide("id", "ID", sds.id)
+        .column("status", "STATUS", Value::state(&row.status))
+        .column("domain", "DOMAIN", domains.name_of(sds.domain_id))
+        .wide("fault_set", "FAULT SET", Some(sds.fault_set_id).filter(|id| *id != 0).map(|id| sets.name_of(id)))
+        .hidden("fault_set_id", sds.fault_set_id)
+        .hidden("alive", sds.alive)
+        .column("maintenance", "MAINTENANCE", sds.maintenance_since_ms.is_some())
+        .hidden("protected_since", sds.protected_since_ms.map_or(Value::Null, Value::Time))
+        .hidden("maintenance_since", sds.maintenance_since_ms.map_or(Value::Null, Value::Time))
+        .column("draining", "DRAINING", is_draining(row))
+        .column("data_address", "DATA", addresses.data)
+        .wide("control_address", "CONTROL", addresses.control)
+        .wide("management_address", "MANAGEMENT", addresses.management)
+        .column("devices", "DEVICES", row.devices.len())
+        .column(
+            "capacity_bytes",
+            "CAPACITY",
+            Value::Bytes(row.devices.iter().map(|device| device.capacity_bytes).sum()),
+        )
+        .detail("refused", "REFUSED", refused_devices(row))
+        .column("pgs_primary", "PRIMARY", row.pgs_primary)
+        .column("pgs_in_sync", "IN SYNC", row.pgs_in_sync)
+        .column("pgs_joining", "RESYNCING", row.pgs_joining);
+    component_columns::columns(record, &row.component.clone().unwrap_or_default())
+}

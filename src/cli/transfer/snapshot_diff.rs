@@ -1,0 +1,63 @@
+//! `pflex snapshot diff`: lists the extents in which two snapshots differ.
+
+use std::{io, ops::Range};
+
+use super::{
+    Progress, find_base_snapshot,
+    nbd::Disk,
+    read_only_snapshot,
+    sdc_connection::{Client, ClientArgs},
+};
+use crate::{
+    cli::{CommandEnv, help::name_completion::NameKind},
+    error::Failure,
+    mdm_client::Session,
+    output::{Document, Record, Value},
+    units::format_size,
+};
+
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct Args {
+    #[arg(add = NameKind::Snapshots.candidates())]
+    from: String,
+    #[arg(add = NameKind::Snapshots.candidates())]
+    to: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(in crate::cli) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
+    let to = read_only_snapshot(session, &args.to).await?;
+    let from = find_base_snapshot(session, &to, &args.from).await?;
+    let client = Client::choose(session, args.client).await?;
+    let extents = client
+        .with_snapshot(&to, Some(&from), async |disk| all_extents(disk).await.map_err(|error| client.failure(error)))
+        .await?;
+    let record = |extent: &Range<u64>| {
+        let length = extent.end - extent.start;
+        Record::new(format!("{}+{length}", extent.start)).column("offset_bytes", "OFFSET", extent.start).column(
+            "length_bytes",
+            "LENGTH",
+            Value::Bytes(length),
+        )
+    };
+    env.print(&Document::List("differences", extents.iter().map(record).collect()))?;
+    if from.size_bytes != to.size_bytes {
+        eprintln!("the size changed from {} to {}", format_size(from.size_bytes), format_size(to.size_bytes));
+    }
+    Ok(())
+}
+
+async fn all_extents(disk: &mut Disk) -> io::Result<Vec<Range<u64>>> {
+    let (mut all, mut offset, mut progress) = (Vec::<Range<u64>>::new(), 0, Progress::new(disk.size));
+    while offset < disk.size {
+        for extent in disk.extents(&mut offset).await? {
+            match all.last_mut() {
+                Some(last) if last.end == extent.start => last.end = extent.end,
+                Some(_) | None => all.push(extent),
+            }
+        }
+        progress.update(offset);
+    }
+    Ok(all)
+}

@@ -1,0 +1,96 @@
+//! The temporary mapping that a transfer needs while it runs.
+//!
+//! The MDM leader keeps the mapping only while it is renewed, so it ends even after `kill -9`. Several commands can
+//! share it. MDMs of release 0.3.0 lack temporary mappings, so an ordinary one is created and removed instead.
+
+use std::time::Duration;
+
+use pflex_proto::{
+    id_reference::by_id,
+    pb::{
+        Access, AcquireMappingRequest, MapVolumeRequest, MappingHolder, Sdc, UnmapVolumeRequest, Volume,
+        admin_client::AdminClient, temporary_mappings_client::TemporaryMappingsClient,
+    },
+};
+
+use super::{FRESH, signals::Signals};
+use crate::{
+    error::{Exit, Failure},
+    mdm_client::{Session, ask, change},
+};
+
+/// Well below the leader's expiry of a temporary mapping, which is at least 10 s.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one renewal; a failed renewal is retried.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs `work` while `volume` is mapped to `sdc`. An existing mapping is left in place.
+pub(super) async fn while_mapped<T>(
+    session: &Session,
+    (volume, sdc): (&Volume, &Sdc),
+    access: Access,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let mut signals = Signals::listen()?;
+    let what = format!("map {} to {}", volume.name, sdc.name);
+    let holder = MappingHolder { volume_id: volume.id, sdc_id: sdc.id, holder: rand::random() };
+    let request = AcquireMappingRequest { request: None, holder: Some(holder), access: access.into() };
+    let acquired = match change!(session, &what, TemporaryMappingsClient.acquire(request)) {
+        Err(failure) if failure.is_unimplemented() => false,
+        reply => reply?.acquired,
+    };
+    if acquired {
+        let renewing = async {
+            while !is_lost(session, holder).await {
+                tokio::time::sleep(RENEW_INTERVAL).await;
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = signals.interrupt(work) => outcome,
+            () = renewing => Err(mapping_lost(volume, sdc)),
+        };
+        // The NBD connection breaks before a renewal fails, and its error does not say why.
+        let outcome =
+            if outcome.is_err() && is_lost(session, holder).await { Err(mapping_lost(volume, sdc)) } else { outcome };
+        let what = format!("unmap {}", volume.name);
+        if let Err(failure) = ask!(session, &what, FRESH, TemporaryMappingsClient.release(holder)) {
+            eprintln!("warning: {}", failure.remedy("the mapping will expire"));
+        }
+        return outcome;
+    }
+    if volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc.id) {
+        return signals.interrupt(work).await;
+    }
+    let request =
+        MapVolumeRequest { volume: by_id(volume.id), sdc: by_id(sdc.id), access: access.into(), ..Default::default() };
+    change!(session, &what, AdminClient.map_volume(request))?;
+    let outcome = signals.interrupt(work).await;
+    if let Err(failure) = unmap(session, volume, sdc.id).await {
+        eprintln!("warning: {failure}");
+    }
+    outcome
+}
+
+/// Unmaps the volume; succeeds if the mapping no longer exists.
+pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Result<(), Failure> {
+    let request = UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(sdc) };
+    match change!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)) {
+        Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Renews the mapping, and returns whether the leader says that it is gone.
+async fn is_lost(session: &Session, holder: MappingHolder) -> bool {
+    let session = session.with_timeout(RENEW_TIMEOUT);
+    let renewed = ask!(session, "renew a mapping", FRESH, TemporaryMappingsClient.renew(holder));
+    renewed.is_err_and(|failure| failure.exit() == Exit::NotFound)
+}
+
+fn mapping_lost(volume: &Volume, sdc: &Sdc) -> Failure {
+    let cause =
+        "it was unmapped, or this command was suspended or cut off from the MDMs for longer than health.stale_ms";
+    Failure::new(Exit::Failed, format!("{} is no longer mapped to {}: {cause}", volume.name, sdc.name))
+        .remedy("run the command again")
+}

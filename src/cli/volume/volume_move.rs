@@ -1,0 +1,128 @@
+//! `pflex volume move` and `pflex volume flatten`. The servers copy the data, so the operation continues if this
+//! command exits.
+
+use std::time::{Duration, Instant};
+
+use pflex_proto::pb::{
+    CancelMoveRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus,
+    relocation_client::RelocationClient,
+};
+
+use super::{CommandEnv, NameKind};
+use crate::{
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, ask, change},
+    output::{Document, Record, Value},
+    units::format_size,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args, Debug)]
+#[command(group = clap::ArgGroup::new("action").required(true))]
+pub(in crate::cli) struct MoveArgs {
+    #[arg(add = NameKind::Volumes.candidates())]
+    name: String,
+    /// The destination pool.
+    #[arg(long, group = "action", add = NameKind::Pools.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pool: Option<String>,
+    /// Show the progress of the volume's move or flatten.
+    #[arg(long, group = "action")]
+    status: bool,
+    /// Cancel the move or flatten. The volume stays in its pool, and the copied data is freed.
+    #[arg(long, group = "action")]
+    cancel: bool,
+    /// Wait until the volume is in the new pool.
+    #[arg(long, conflicts_with_all = ["status", "cancel"])]
+    wait: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct FlattenArgs {
+    #[arg(add = NameKind::Volumes.candidates())]
+    name: String,
+    /// Wait until the flatten ends. Otherwise `pflex volume move NAME --status` shows its progress.
+    #[arg(long)]
+    wait: bool,
+}
+
+pub(super) async fn move_volume(env: &CommandEnv, session: &Session, args: MoveArgs) -> Result<(), Failure> {
+    let MoveArgs { name, pool, cancel, wait, .. } = args;
+    if let Some(pool) = pool {
+        let request = MoveVolumeRequest { request: None, volume: name.clone(), pool };
+        return start_move(env, session, &format!("move volume {name}"), request, wait).await;
+    }
+    if cancel {
+        let request = CancelMoveRequest { request: None, volume: name.clone() };
+        change!(session, &format!("cancel the move of volume {name}"), RelocationClient.cancel_move(request))?;
+    }
+    print(env, fetch_move(session, &format!("show the move of volume {name}"), &name).await?)
+}
+
+pub(super) async fn flatten(
+    env: &CommandEnv,
+    session: &Session,
+    FlattenArgs { name, wait }: FlattenArgs,
+) -> Result<(), Failure> {
+    let request = MoveVolumeRequest { request: None, volume: name.clone(), pool: String::new() };
+    start_move(env, session, &format!("flatten volume {name}"), request, wait).await
+}
+
+async fn start_move(
+    env: &CommandEnv,
+    session: &Session,
+    what: &str,
+    request: MoveVolumeRequest,
+    wait: bool,
+) -> Result<(), Failure> {
+    let (name, started) = (request.volume.clone(), Instant::now());
+    let to_tree = change!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
+    let mut last_report = started;
+    loop {
+        let shown = fetch_move(session, what, &name).await?;
+        if !wait || shown.volume.as_ref().is_some_and(|volume| volume.vtree_id == to_tree) {
+            return print(env, shown);
+        }
+        let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
+            let why = format!("{what}: it was cancelled, and the volume is still in pool {}", shown.pool);
+            return Err(Failure::new(Exit::Conflict, why).remedy("`pflex event list` has the reason"));
+        };
+        if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
+            return Err(Failure::new(Exit::TimedOut, format!("{what}: still running, {}", progress(&moving)))
+                .remedy(format!("follow it with `pflex volume move {name} --status`, or stop it with --cancel")));
+        }
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
+            eprintln!("{}", progress(&moving));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn fetch_move(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
+    ask!(
+        session,
+        what,
+        Freshness::Linearizable,
+        RelocationClient.show_move(ShowMoveRequest { volume: name.to_owned() })
+    )
+}
+
+fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus) -> String {
+    let waits = if trouble.is_empty() { String::new() } else { format!("; waiting: {trouble}") };
+    format!("{} copied, round {round}{waits}", format_size(*copied_bytes))
+}
+
+fn print(env: &CommandEnv, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Result<(), Failure> {
+    let name = volume.unwrap_or_default().name;
+    let moving = moving.as_ref();
+    let record = Record::new(&name)
+        .column("name", "NAME", &name)
+        .column("pool", "POOL", pool)
+        .column("moving_to", "MOVING TO", moving.map(|moving| &moving.to_pool))
+        .column("round", "ROUND", moving.map(|moving| moving.round))
+        .column("copied_bytes", "COPIED", moving.map(|moving| Value::Bytes(moving.copied_bytes)))
+        .column("trouble", "PROBLEM", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()));
+    env.print(&Document::One(record))
+}

@@ -1,0 +1,136 @@
+//! A cache of each cluster's last known MDMs: `pflex cluster init` writes only the first to the context, and membership
+//! changes. Commands that select a cluster by context try these too, and then send the cluster id, because an address
+//! may have been reused.
+//!
+//! The cache is `~/.config/pflex/members.toml`, apart from the user-edited contexts. Any error in it counts as an empty
+//! cache.
+
+use std::path::PathBuf;
+
+use pflex_common::{durable_file, net::Endpoint};
+use pflex_proto::ids::ClusterId;
+use serde::{Deserialize, Serialize};
+
+use crate::context;
+
+/// Maximum cached clusters; the least recently updated is dropped.
+const MAX_CLUSTERS: usize = 64;
+
+#[derive(Serialize, Deserialize, Default, PartialEq, Eq, Clone, Debug)]
+struct MdmCache {
+    #[serde(default)]
+    clusters: Vec<Cluster>,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Eq, Clone, Debug)]
+struct Cluster {
+    id: ClusterId,
+    mdm: Vec<Endpoint>,
+}
+
+/// The MDMs that a command contacts.
+#[derive(PartialEq, Eq, Clone, Debug)]
+pub(crate) struct Members {
+    pub(crate) mdm: Vec<Endpoint>,
+    /// The expected cluster id, set if some addresses come from the cache.
+    pub(crate) cluster: Option<ClusterId>,
+}
+
+impl MdmCache {
+    /// Returns `named`, followed by the other cached MDMs of the same cluster.
+    fn complete(&self, named: Vec<Endpoint>) -> Members {
+        let known = self.clusters.iter().find(|cluster| cluster.mdm.iter().any(|member| named.contains(member)));
+        let others = known.into_iter().flat_map(|cluster| &cluster.mdm).filter(|member| !named.contains(member));
+        let others: Vec<_> = others.cloned().collect();
+        let cluster = known.filter(|_| !others.is_empty()).map(|cluster| cluster.id);
+        Members { mdm: named.into_iter().chain(others).collect(), cluster }
+    }
+
+    fn record(&mut self, id: ClusterId, members: Vec<Endpoint>) {
+        self.forget(&members);
+        self.clusters.insert(0, Cluster { id, mdm: members });
+        self.clusters.truncate(MAX_CLUSTERS);
+    }
+
+    fn forget(&mut self, members: &[Endpoint]) {
+        self.clusters.retain(|cluster| !cluster.mdm.iter().any(|member| members.contains(member)));
+    }
+}
+
+fn path() -> Option<PathBuf> {
+    Some(context::path().ok()?.with_file_name("members.toml"))
+}
+
+fn load() -> MdmCache {
+    let text = path().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
+    toml::from_str(&text).unwrap_or_default()
+}
+
+fn save(cache: &MdmCache) {
+    let text = toml::to_string(cache).expect("the cache serializes to TOML");
+    if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists)) {
+        // Best effort: without the cache, the next command uses only its context.
+        let _ = durable_file::replace(&path, text.as_bytes());
+    }
+}
+
+/// Extends `named` with the cached MDMs of the same cluster.
+pub(crate) fn complete(named: Vec<Endpoint>) -> Members {
+    load().complete(named)
+}
+
+/// Caches the member list reported by a leader.
+pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
+    let mut cache = load();
+    if members.is_empty() || cache.clusters.iter().any(|cluster| cluster.id == id && cluster.mdm == members) {
+        return;
+    }
+    cache.record(id, members);
+    save(&cache);
+}
+
+/// Drops cached clusters with any of these addresses, after a cluster id mismatch.
+pub(crate) fn forget(members: &[Endpoint]) {
+    let mut cache = load();
+    cache.forget(members);
+    save(&cache);
+}
+
+/// These addresses belong to cluster `id` now; any other cluster that had one of them is forgotten.
+pub(crate) fn forget_others(id: ClusterId, members: &[Endpoint]) {
+    let mut cache = load();
+    let before = cache.clusters.len();
+    cache.clusters.retain(|cluster| cluster.id == id || !cluster.mdm.iter().any(|member| members.contains(member)));
+    if cache.clusters.len() < before {
+        save(&cache);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(ports: &[u16]) -> Vec<Endpoint> {
+        ports.iter().map(|port| Endpoint::new("10.0.0.1", *port)).collect()
+    }
+
+    #[test]
+    fn one_address_expands_to_the_members_of_its_own_cluster() {
+        let cluster = |n| ClusterId::from_bytes([n; 16]);
+        let knows = |ports: &[u16], cluster| Members { mdm: members(ports), cluster };
+        let mut cache = MdmCache::default();
+        assert_eq!(cache.complete(members(&[1])), knows(&[1], None));
+        cache.record(cluster(1), members(&[1, 2, 3]));
+        cache.record(cluster(2), members(&[7, 8]));
+        assert_eq!(cache.complete(members(&[3])), knows(&[3, 1, 2], Some(cluster(1))));
+        assert_eq!(cache.complete(members(&[9])), knows(&[9], None));
+        assert_eq!(cache.complete(members(&[8, 7])), knows(&[8, 7], None), "nothing by hearsay");
+        // One member was replaced.
+        cache.record(cluster(1), members(&[2, 3, 4]));
+        assert_eq!(cache.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
+        assert_eq!(cache.complete(members(&[1])), knows(&[1], None), "it is no member any more");
+        cache.forget(&members(&[4]));
+        assert_eq!(cache.complete(members(&[2])), knows(&[2], None));
+        assert_eq!(cache.clusters.len(), 1);
+    }
+}

@@ -1,0 +1,93 @@
+//! The service account that packaged daemons run as, and the file operations that root performs for it.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, Write as _},
+    os::unix::{
+        fs::{PermissionsExt as _, chown, fchown},
+        process::CommandExt as _,
+    },
+    path::Path,
+    process::Command,
+};
+
+use pflex_common::durable_file;
+use rustix::fs::{Mode, OFlags};
+use tempfile::NamedTempFile;
+
+use crate::error::{Exit, Failure};
+
+const NAME: &str = "pflex";
+
+pub(super) struct Account {
+    uid: u32,
+    gid: u32,
+}
+
+impl Account {
+    /// Looks up the account. Fails unless run as root on a host with the package installed.
+    pub(super) fn find() -> Result<Self, Failure> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Failure::new(Exit::NotAllowed, "setting up services requires root").remedy("run it with sudo"));
+        }
+        let id = |flag| {
+            let output = Command::new("id").args([flag, NAME]).output().ok()?;
+            String::from_utf8_lossy(&output.stdout).trim().parse().ok()
+        };
+        id("-u").zip(id("-g")).map(|(uid, gid)| Self { uid, gid }).ok_or_else(|| {
+            Failure::new(Exit::Conflict, format!("this host has no user {NAME}"))
+                .remedy("install the package, or run the daemon yourself with --join")
+        })
+    }
+
+    /// Configures the command to run as this user, without root's environment.
+    pub(super) fn run_as<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        command.uid(self.uid).gid(self.gid).env_clear().current_dir("/")
+    }
+
+    /// Makes this user the owner of `path`; the group is unchanged.
+    pub(super) fn chown(&self, path: &Path) -> io::Result<()> {
+        chown(path, Some(self.uid), None)
+    }
+
+    pub(super) fn make_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        fs::set_permissions(dir, Permissions::from_mode(0o700))?;
+        chown(dir, Some(self.uid), Some(self.gid))
+    }
+
+    /// Creates an in-memory temporary file that only this user can read.
+    pub(super) fn secret_file(&self, secret: &str) -> io::Result<NamedTempFile> {
+        let mut file = NamedTempFile::new_in("/run")?;
+        file.write_all(secret.as_bytes())?;
+        self.chown(file.path()).map(|()| file)
+    }
+
+    /// Atomically replaces a file owned by this user.
+    pub(super) fn replace(&self, path: &Path, text: &str) -> io::Result<()> {
+        let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+        file.write_all(text.as_bytes())?;
+        fchown(&file, Some(self.uid), Some(self.gid))?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        durable_file::sync_parent(path).map_err(io::Error::other)
+    }
+
+    /// Moves a configuration that this user wrote to a root-owned path, because it decides which disks the user is
+    /// granted.
+    pub(super) fn adopt(&self, from: &Path, to: &Path) -> Result<(), Failure> {
+        let moved = || {
+            // Do not follow symlinks: one could make root copy any file for the user.
+            let mut source = File::from(rustix::fs::open(from, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())?);
+            let mut copy = NamedTempFile::new_in(to.parent().unwrap_or(to))?;
+            io::copy(&mut source, &mut copy)?;
+            fchown(&copy, None, Some(self.gid))?;
+            copy.as_file().set_permissions(Permissions::from_mode(0o640))?;
+            copy.as_file().sync_all()?;
+            copy.persist_noclobber(to)?;
+            durable_file::sync_parent(to).map_err(io::Error::other)?;
+            fs::remove_file(from)
+        };
+        moved().map_err(|error| Failure::io(format!("move {} to {}", from.display(), to.display()), error))
+    }
+}

@@ -1,0 +1,146 @@
+//! Map watchers receive every change once and in order while leaders are killed, with real processes.
+//!
+//! `PFLEX_SEED` reproduces the corruptions that are planted in the histories to test the checker.
+
+mod kit;
+#[path = "../mdm-raft/tests/api/testing/watch_history.rs"]
+mod told;
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use kit::Cluster;
+use pflex_common::{
+    mdm::{CallTimeouts, MdmClient},
+    net::{Endpoint, TlsContext},
+};
+use pflex_proto::{
+    pb::{CreateDomainRequest, WatchRequest, admin_client::AdminClient, map_client::MapClient},
+    status::{self, Reason},
+};
+use rand::{SeedableRng as _, rngs::StdRng};
+use told::{History, assert_mutations_are_detected, can_be_mutated, check};
+
+const KILLS: usize = 4;
+/// Just below the cluster's limit of 1,024 domains.
+const MAX_DOMAINS: usize = 1_000;
+const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
+/// Timeout for an idle stream. MDMs send a message every second.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Watches the map until revision `goal`, resuming after each break, and records the updates in a shared history. If
+/// `roams`, each new stream uses the next member, as clients do.
+async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<AtomicU64>, history: Arc<Mutex<History>>) {
+    let newest = || history.lock().expect("nobody panics with it").newest;
+    let there = || {
+        let goal = goal.load(Ordering::Acquire);
+        goal > 0 && newest() >= goal
+    };
+    let (mut from_revision, mut at) = (0, first);
+    while !there() {
+        let request = WatchRequest { from_revision, ..Default::default() };
+        let opened = MapClient::new(members[at % members.len()].channel(&TlsContext::plaintext())).watch(request).await;
+        at += usize::from(roams);
+        let mut stream = match opened {
+            Ok(stream) => stream.into_inner(),
+            Err(error) => {
+                if status::reason(&error) == Some(Reason::Compacted) {
+                    from_revision = 0;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                continue;
+            }
+        };
+        while !there() {
+            match tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await {
+                Ok(Ok(Some(reply))) => history.lock().expect("nobody panics with it").record(reply),
+                Ok(Ok(None) | Err(_)) | Err(_) => break,
+            }
+        }
+        from_revision = newest();
+    }
+}
+
+async fn create_domain(client: &MdmClient, name: &str) {
+    let created = client.write(RETRY_POLICY, |connection, request| {
+        let create = CreateDomainRequest { request: Some(request), name: name.to_owned(), if_not_exists: false };
+        async move { AdminClient::new(connection).create_domain(create).await }
+    });
+    created.await.expect("a write waits until somebody leads");
+}
+
+/// Creates domains one after the other, and returns their names.
+async fn write(n: usize, members: Vec<Endpoint>, over: Arc<AtomicBool>) -> Vec<String> {
+    let client = MdmClient::new(format!("writer {n}"), members, &TlsContext::plaintext());
+    let mut made = Vec::new();
+    while !over.load(Ordering::Relaxed) {
+        let name = format!("w{n}-{}", made.len());
+        create_domain(&client, &name).await;
+        made.push(name);
+        // Pace the writers to stay below the limit on domains.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    made
+}
+
+#[test]
+fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
+    let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    println!("PFLEX_SEED={seed}");
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
+    let members: Vec<Endpoint> = (0..3).map(|k| Endpoint::new("127.0.0.1", cluster.at(8001 + 10 * k).port())).collect();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
+    let (goal, over) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let told: Vec<Arc<Mutex<History>>> = (0..6).map(|_| Arc::default()).collect();
+    let watching = told.iter().enumerate();
+    let watchers: Vec<_> = watching
+        .map(|(n, told)| runtime.spawn(follow(members.clone(), n, n >= 3, goal.clone(), told.clone())))
+        .collect();
+    let so_far = || told.iter().map(|told| told.lock().expect("nobody panics with it").clone()).collect::<Vec<_>>();
+    let writers: Vec<_> = (0..3).map(|n| runtime.spawn(write(n, members.clone(), over.clone()))).collect();
+    for round in 0..KILLS {
+        let leader = cluster.json("cluster status")["leader"].as_u64().expect("somebody leads");
+        cluster.kill(&format!("mdm{leader}"));
+        // Commit a change under the new leader before the killed member returns.
+        cluster.expect(0, &format!("domain create between-{round}"));
+        cluster.up(0);
+    }
+    over.store(true, Ordering::Relaxed);
+    let histories: Vec<History> = runtime.block_on(async {
+        let mut made: Vec<String> = (0..KILLS).map(|round| format!("between-{round}")).collect();
+        for writer in writers {
+            made.extend(writer.await.expect("it writes"));
+        }
+        let client = MdmClient::new("last", members, &TlsContext::plaintext());
+        // A restarted member retains few changes, so lagging watchers get a full map. Write until the histories have
+        // enough updates to corrupt.
+        for n in 0.. {
+            if can_be_mutated(&so_far(), &made) {
+                break;
+            }
+            let name = format!("last-{n}");
+            create_domain(&client, &name).await;
+            made.push(name);
+            assert!(made.len() < MAX_DOMAINS, "no watcher is told of all these changes");
+        }
+        let revision = cluster.json("cluster status")["revision"].as_u64().expect("a number");
+        // Not every log entry changes the map, so make one more change after the goal.
+        goal.store(revision, Ordering::Release);
+        create_domain(&client, "after").await;
+        for watcher in watchers {
+            watcher.await.expect("it watches");
+        }
+        let histories: Vec<History> = so_far();
+        assert_eq!(check(&histories, &made), Ok(()), "seed {seed}");
+        assert_mutations_are_detected(&histories, &made, &mut StdRng::seed_from_u64(seed));
+        histories
+    });
+    let relisted: Vec<usize> = histories.iter().map(History::relist_count).collect();
+    let updates: Vec<usize> = histories.iter().map(|history| history.updates().count()).collect();
+    println!("{KILLS} leaders killed; updates told to each watcher {updates:?}, full maps again {relisted:?}");
+}
