@@ -1,6 +1,6 @@
 //! Compiles the MDM's own `.proto` files without `protoc` (protox parses them in Rust).
 //!
-//! These are private to the MDM: what its members send one another and what stands in its log. The client API is in
+//! These are private to the MDM: the messages between its members and the entries of its log. The client API is in
 //! `pflex-proto`.
 
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("mdm_descriptors.bin"), descriptors.encode_to_vec())?;
 
     tonic_prost_build::configure()
-        // A map in order: the same membership always encodes to the same bytes.
+        // Ordered maps, so that the same membership always encodes to the same bytes.
         .btree_map(".")
         // Shared by the log, the peers it is sent to, and the message it came in.
         .bytes(".pflex.mdm.raft.v1.Proposal.command")

@@ -8,7 +8,7 @@ use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
 
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
 };
 
 /// Flags of destructive commands.
@@ -22,8 +22,8 @@ pub(crate) struct ConfirmArgs {
     pub(crate) dry_run: bool,
 }
 
-/// Asks for confirmation, then runs `change`. Returns `None` after a successful dry run. `action` describes the operation
-/// ("remove volume demo and its data"), and `name` must be typed.
+/// Asks for confirmation, then runs `change`. Returns `None` after a successful dry run. `action` describes the
+/// operation ("remove volume demo and its data"), and `name` must be typed.
 pub(crate) async fn run_confirmed<T>(
     session: &Session,
     args: ConfirmArgs,
@@ -41,13 +41,14 @@ pub(crate) async fn run_confirmed<T>(
 
 /// Has the leader check the request that `change` sends, without executing it.
 ///
-/// During an upgrade a check may be unavailable. That is a warning and no failure, since such dry runs have always passed.
+/// During an upgrade a check may be unavailable. That is a warning and no failure, since such dry runs have always
+/// passed.
 pub(crate) async fn dry_run<T>(
     session: &Session,
     change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
 ) -> Result<(), Failure> {
     // An older follower would not redirect a dry run to the leader.
-    ask!(session, "find the leader", Freshness::Linearizable, AdminClient.list_domains(ListRequest::default()))?;
+    mdm_read!(session, "find the leader", Freshness::Linearizable, AdminClient.list_domains(ListRequest::default()))?;
     match change(&session.dry_run()).await {
         Err(failure) if failure.is_unimplemented() => {
             eprintln!("warning: not all checks were run: {failure}");
@@ -57,7 +58,8 @@ pub(crate) async fn dry_run<T>(
     }
 }
 
-/// Returns whether to go on with a change on this host. The caller has run its checks; see [`run_confirmed`] for the arguments.
+/// Returns whether to go on with a change on this host. The caller has run its checks; see [`run_confirmed`] for the
+/// arguments.
 pub(crate) fn confirm_local(args: ConfirmArgs, action: &str, name: &str) -> Result<bool, Failure> {
     if args.dry_run {
         eprintln!("would {action}; nothing was done");

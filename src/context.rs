@@ -7,8 +7,9 @@
 //! [contexts.local]
 //! mdm = ["127.0.0.1:8001", "127.0.0.1:8011", "127.0.0.1:8021"]
 //! ```
-//! The file is `$XDG_CONFIG_HOME/pflex/config.toml`, by default under `~/.config`. `pflex up` has a context in it for each
-//! cluster on this host: `local` for the one in the default directory, and the path of its directory for any other.
+//! The file is `$XDG_CONFIG_HOME/pflex/config.toml`, by default under `~/.config`. `pflex up` has a context in it for
+//! each cluster on this host: `local` for the one in the default directory, and the path of its directory for any
+//! other.
 //!
 //! A context has a `console` key (`console = "https://pflex.example"`) only if the user adds it: the console of `up` is
 //! found without it, and older builds that do not know the key can still read the file.

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     context,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
 };
 
 /// A token with less lifetime left is renewed, because it might expire in flight.
@@ -152,9 +152,9 @@ pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
 /// browser.
 async fn open_for_console(session: &Session, members: Vec<Endpoint>) -> Result<Login, Failure> {
     let (what, fresh) = ("log in to the console", Freshness::Linearizable);
-    let code = ask!(session, what, fresh, UsersClient.create_login_code(CreateLoginCodeRequest {}))?.code;
+    let code = mdm_read!(session, what, fresh, UsersClient.create_login_code(CreateLoginCodeRequest {}))?.code;
     let request = LoginRequest { code, ..LoginRequest::default() };
-    let reply = ask!(session, what, fresh, UsersClient.login(request))?;
+    let reply = mdm_read!(session, what, fresh, UsersClient.login(request))?;
     Ok(Login::new(&reply, members))
 }
 

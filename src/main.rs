@@ -1,8 +1,9 @@
 //! The `pflex` binary: the daemons, a whole cluster on one host, and the command line.
 //!
-//! Reading order: [`cli`] (what can be typed, one noun per file), [`global_options`] and [`cluster_selection`] (flags that commands share),
-//! [`context`] and [`mdm_client`] (which cluster, and talking to it), [`daemon_probe`] (talking to a storage process), [`console_client`] (talking
-//! to the console), [`output`] and [`error`] (what comes back), [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`).
+//! Reading order: [`cli`] (the commands), [`global_options`] and [`cluster_selection`] (shared flags), [`context`] and
+//! [`mdm_client`] (choosing and calling a cluster), [`daemon_probe`] (calling a server or client directly),
+//! [`console_client`] (calling the console), [`output`] and [`error`] (results), [`local`] (`up` and `down`),
+//! [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
 
 // First, because a macro is visible only below its definition.
 #[macro_use]

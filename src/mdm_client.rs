@@ -101,7 +101,7 @@ impl Session {
         self.mdm.tls()
     }
 
-    /// Returns the trace context that `ask!` and `change!` attach to every call.
+    /// Returns the trace context that `mdm_read!` and `mdm_write!` attach to every call.
     pub(crate) const fn trace(&self) -> Trace {
         self.trace
     }
@@ -129,7 +129,8 @@ impl Session {
 
     /// Attaches the user's API key or login token for this cluster, if any.
     ///
-    /// Runs before every call: an import or a `--watch` outlives its access token, and any other command may replace that.
+    /// Runs before every call: an import or a `--watch` outlives its access token, and any other command may replace
+    /// that.
     async fn log_in(&self) -> Result<(), Failure> {
         let mut login = self.login.lock().await;
         let started = Instant::now();
@@ -259,8 +260,8 @@ impl Session {
     }
 }
 
-/// `ask!(session, "list volumes", freshness, AdminClient.list_volumes(request))`
-macro_rules! ask {
+/// Sends a read-only RPC: `mdm_read!(session, "list volumes", freshness, AdminClient.list_volumes(request))`.
+macro_rules! mdm_read {
     ($session:expr, $what:expr, $freshness:expr, $client:ident . $method:ident ($request:expr)) => {{
         let request = $request;
         $session
@@ -275,9 +276,9 @@ macro_rules! ask {
     }};
 }
 
-/// `change!(session, "create volume demo", AdminClient.create_volume(CreateVolumeRequest { ... }))`; the request's id is
-/// filled in.
-macro_rules! change {
+/// Sends a mutating RPC and fills in its request id:
+/// `mdm_write!(session, "create volume demo", AdminClient.create_volume(request))`.
+macro_rules! mdm_write {
     ($session:expr, $what:expr, $client:ident . $method:ident ($request:expr)) => {{
         let request = $request;
         $session
@@ -292,7 +293,7 @@ macro_rules! change {
     }};
 }
 
-pub(crate) use {ask, change};
+pub(crate) use {mdm_read, mdm_write};
 
 #[cfg(test)]
 mod tests {
@@ -354,7 +355,8 @@ mod tests {
         }
     }
 
-    /// Sends a message that was encoded beforehand. Encoding this one takes seconds, in which no ping would be answered.
+    /// Sends a message that was encoded beforehand. Encoding this one takes seconds, in which no ping would be
+    /// answered.
     struct PreEncodedCodec;
 
     impl Encoder for PreEncodedCodec {
@@ -380,7 +382,8 @@ mod tests {
             Session::new(vec![Endpoint::new("127.0.0.1", port)], patience, Trace::new(1, 1), &TlsContext::plaintext());
         let request = ListRequest { stale: true, name: String::new() };
         for freshness in [Freshness::Linearizable, Freshness::Stale] {
-            let listed = ask!(session, "list volumes", freshness, AdminClient.list_volumes(request.clone())).unwrap();
+            let listed =
+                mdm_read!(session, "list volumes", freshness, AdminClient.list_volumes(request.clone())).unwrap();
             assert_eq!(listed.volumes.len(), 524_288);
         }
     }

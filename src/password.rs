@@ -25,7 +25,7 @@ pub(crate) struct PasswordArgs {
 }
 
 impl PasswordArgs {
-    /// Reads the password of the user `of`.
+    /// Reads the password of `account`.
     pub(crate) fn ask(self, of: &str) -> Result<String, Failure> {
         if self.password_stdin { line() } else { read_hidden(&format!("Password of {of}: ")) }
     }

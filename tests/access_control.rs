@@ -41,7 +41,7 @@ impl Cluster {
 #[test]
 fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("only root can be another user; nothing was tested");
+        eprintln!("switching users needs root; nothing was tested");
         return;
     }
     let cluster = Cluster::start_with("--mdm 1 --sds 1 --sdc 1");
@@ -52,7 +52,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
         (output.status.code().unwrap(), stderr(&output), String::from_utf8(output.stdout).unwrap())
     };
 
-    assert!(cluster.expect(0, "whoami").contains("owner of this host"), "who runs it needs no password");
+    assert!(cluster.expect(0, "whoami").contains("owner of this host"), "the cluster's owner needs no password");
     let (exit, said, _) = run(None, "volume list", "");
     assert_eq!(exit, 5, "{said}");
     assert!(said.contains("pflex login"), "{said}");
@@ -110,7 +110,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     }
 
     cluster.expect(0, "user set alice --role operator");
-    assert_eq!(run(None, "volume list", "").0, 5, "whoever is changed logs in again");
+    assert_eq!(run(None, "volume list", "").0, 5, "a role change ends the user's login");
     assert_eq!(run(None, "login alice --password-stdin", "correct horse\n").0, 0);
     assert_eq!(run(None, "volume create x --size 1GiB", "").0, 0);
     // The refusals above may be recorded after this event, so search for it.
@@ -136,7 +136,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     assert_eq!(run(None, "volume list", "").0, 5);
 
     cluster.expect(0, "cluster secure --undo");
-    assert_eq!(run(None, "volume list", "").0, 0, "an open cluster asks nobody");
+    assert_eq!(run(None, "volume list", "").0, 0, "an unsecured cluster needs no login");
     // Refusals are recorded in batches, a few seconds later.
     let deadline = Instant::now() + Duration::from_secs(30);
     let events = loop {

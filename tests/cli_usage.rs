@@ -33,7 +33,7 @@ fn assert_refused(home: &Path, arguments: &str, status: i32, parts: &[&str]) {
 
 fn closed_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("some port is free");
-    listener.local_addr().expect("it is bound").port()
+    listener.local_addr().expect("the listener has an address").port()
 }
 
 #[test]
@@ -189,8 +189,9 @@ fn completions_are_made_for_each_shell() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.arg("--").args(words).env_clear().env("HOME", home.path());
         command.env("COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", (words.len() - 1).to_string());
-        let output = command.env("_CLAP_IFS", "\n").env("_CLAP_COMPLETE_COMP_TYPE", "9").output().expect("it runs");
-        assert_eq!(text(&output.stderr), "", "completion is silent");
+        let output =
+            command.env("_CLAP_IFS", "\n").env("_CLAP_COMPLETE_COMP_TYPE", "9").output().expect("the binary runs");
+        assert_eq!(text(&output.stderr), "", "completion writes nothing to stderr");
         text(&output.stdout)
     };
     assert_eq!(complete(&["pflex", "vol"]), "volume");

@@ -116,7 +116,8 @@ fn start_console(cluster: &Cluster) -> String {
 fn save_screenshots(browser: &Browser, name: &str) {
     let Ok(dir) = std::env::var("PFLEX_PICTURES") else { return };
     for theme in ["light", "dark"] {
-        std::fs::write(format!("{dir}/{name}-{theme}.png"), browser.screenshot(theme)).expect("a picture is written");
+        std::fs::write(format!("{dir}/{name}-{theme}.png"), browser.screenshot(theme))
+            .expect("the screenshot is saved");
     }
 }
 
@@ -144,7 +145,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     save_screenshots(&browser, "console-volume");
     check_http_api(&browser);
     let mut disk = disk_of(&cluster, "db");
-    (0..64).for_each(|n| disk.write(n * MIB, &vec![1; MIB as usize], true).expect("all is well"));
+    (0..64).for_each(|n| disk.write(n * MIB, &vec![1; MIB as usize], true).expect("the IO succeeds"));
 
     browser.open(&url);
     browser.wait_for("All data is safe.");
@@ -154,11 +155,11 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.script("document.querySelector(\"#figures a[href='/servers']\").focus()", &[]);
     cluster.kill("sds2");
     let noticed = browser.wait_for("another disk failure would lose data");
-    println!("the page says it after {noticed:.1?}");
+    println!("the page shows the failure after {noticed:.1?}");
     assert!(noticed < MAX_DISPLAY_DELAY + Duration::from_secs(3), "{noticed:?}");
     browser.wait_for("2 of 3 servers active");
     let focused = browser.script("return document.activeElement.getAttribute('href')", &[]);
-    assert_eq!(focused, "/servers", "the page is another one, and the focus is where it was");
+    assert_eq!(focused, "/servers", "keyboard focus survives the page update");
     browser.wait_for("default: rebuild");
     browser.wait_for("Acknowledge");
     browser.script("document.activeElement.blur()", &[]);
@@ -271,10 +272,10 @@ fn check_backup_download(cluster: &Cluster, url: &str) {
         request.header("authorization", format!("Bearer {}", key.trim())).call().expect("the console answers")
     };
     assert_eq!(get("operator").status(), 403);
-    let bytes = get("admin").body_mut().read_to_vec().expect("it comes to its end");
-    let mut backup = BackupReader::new(bytes.as_slice()).expect("it is a backup");
+    let bytes = get("admin").body_mut().read_to_vec().expect("the download completes");
+    let mut backup = BackupReader::new(bytes.as_slice()).expect("the download has a backup header");
     let mut rows = 0;
-    while let Some(item) = backup.next_rows().expect("it is whole") {
+    while let Some(item) = backup.next_rows().expect("the backup is complete") {
         rows += item.rows.len();
     }
     assert!(rows > 0);
@@ -295,7 +296,7 @@ fn check_disabled_user_is_logged_out(cluster: &Cluster, url: &str) {
     cluster.expect(0, "user set bob --disabled true");
     let disabled = Instant::now();
     while status() != 303 {
-        assert!(disabled.elapsed() < Duration::from_secs(20), "the session goes on");
+        assert!(disabled.elapsed() < Duration::from_secs(20), "the disabled user is still logged in");
         thread::sleep(Duration::from_millis(100));
     }
 }
@@ -303,8 +304,12 @@ fn check_disabled_user_is_logged_out(cluster: &Cluster, url: &str) {
 /// The command line shows the same alerts, with no setup beyond `up`.
 fn check_alert_commands(cluster: &Cluster) {
     let alerts = cluster.json("alert list -o json");
-    let lost =
-        alerts.as_array().expect("a list").iter().find(|alert| alert["object"] == "sds sds2").expect("it is lost");
+    let lost = alerts
+        .as_array()
+        .expect("a list")
+        .iter()
+        .find(|alert| alert["object"] == "sds sds2")
+        .expect("sds2 has an alert");
     assert_eq!((&lost["rule"], &lost["severity"]), (&"server-down".into(), &"warning".into()), "{lost}");
     let id = lost["id"].as_u64().expect("a number");
     assert_eq!(cluster.json(&format!("alert show {id} -o json")), *lost);
@@ -320,7 +325,7 @@ fn check_alert_commands(cluster: &Cluster) {
     cluster.expect(0, &format!("alert webhook http://{address}/hook"));
     cluster.expect(0, "alert test");
     cluster.expect(0, "alert webhook --off");
-    let told = told.join().expect("it was told");
+    let told = told.join().expect("the webhook received the notification");
     assert!(told.starts_with("POST /hook"), "{told}");
     let mail = format!("--server {address} --encryption none --from pflex@example.org --to alice@example.org");
     cluster.expect(0, &format!("alert email {mail}"));
@@ -342,18 +347,18 @@ fn check_alert_commands(cluster: &Cluster) {
 /// Starts a webhook receiver. Its thread returns the first test notification.
 fn start_webhook() -> (SocketAddr, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("it has an address");
+    let address = listener.local_addr().expect("the listener has an address");
     let told = thread::spawn(move || {
         loop {
-            let (mut stream, _) = listener.accept().expect("somebody calls");
+            let (mut stream, _) = listener.accept().expect("the console connects");
             let (mut said, mut part) = (String::new(), [0; 4_096]);
             while !said.ends_with('}') {
-                let read = stream.read(&mut part).expect("it is sent");
-                assert!(read > 0, "it ends after {said}");
+                let read = stream.read(&mut part).expect("the request is readable");
+                assert!(read > 0, "the request ended early: {said}");
                 said.push_str(std::str::from_utf8(&part[..read]).expect("JSON is UTF-8"));
             }
             let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-            stream.write_all(answer).expect("it listens");
+            stream.write_all(answer).expect("the response is sent");
             if said.contains("\"event\":\"test\"") {
                 return said;
             }

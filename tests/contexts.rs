@@ -42,7 +42,7 @@ impl<'a> DefaultCluster<'a> {
 #[test]
 fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() {
     let other = Cluster::start_with(SMALL);
-    let path = other.dir().canonicalize().expect("it was made").display().to_string();
+    let path = other.dir().canonicalize().expect("the cluster's directory exists").display().to_string();
     let volumes = |context: &str| other.expect(0, &format!("volume list -o name --context {context}"));
     let made = |name: &str| other.expect(0, &format!("volume create {name} --size 4MiB"));
 
@@ -86,8 +86,9 @@ fn the_first_change_in_a_new_cluster_on_the_same_ports_works() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(words.split(' ')).arg("--password-stdin").stdin(Stdio::piped()).stdout(Stdio::null());
         let mut child = command.env_clear().env("HOME", cluster.dir().join("..")).spawn().expect("the binary runs");
-        writeln!(child.stdin.take().expect("it is piped"), "correct horse battery").expect("it reads");
-        assert!(child.wait().expect("it ends").success(), "{words}");
+        writeln!(child.stdin.take().expect("stdin is piped"), "correct horse battery")
+            .expect("the command reads the password");
+        assert!(child.wait().expect("the command exits").success(), "{words}");
     }
     let (dir, offset) = (cluster.dir().display().to_string(), cluster.at(0).port());
     cluster.expect(0, &format!("down --wipe --yes --dir {dir}"));

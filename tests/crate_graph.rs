@@ -1,17 +1,15 @@
-//! The crates depend on one another in one direction only:
-//! `proto <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`, and of `jepsen` only the tests know.
-//! The library is a second front end of the SDC: `sdc <- client <- ublk`.
+//! Enforces the layering of the crates: `proto <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`. Only tests
+//! may use `jepsen`. The client library is a second front end of the SDC: `sdc <- client <- ublk`.
 //!
-//! The four components never know one another: what one wants from another goes over the network, in `proto`'s words.
-//! Only so can each be restarted, upgraded and simulated alone. Cargo would let it rot silently; this test does not.
-//! Normal, dev and build dependencies all count: a test that reaches into another component's types ties the two
-//! together just the same.
+//! The four components never depend on each other. They communicate only over the network, with the messages of
+//! `proto`, so that each can be restarted, upgraded and simulated alone. Cargo does not enforce this. Normal, dev and
+//! build dependencies all count: a test that uses another component's types couples the two as well.
 
 use std::{collections::BTreeMap, process::Command};
 
 use serde_json::Value;
 
-/// Every crate of the workspace and the ones of ours that it may depend on, nearest the bottom first.
+/// Each workspace crate with the workspace crates that it may depend on, lowest layer first.
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-proto", &[]),
     ("pflex-common", &["pflex-proto"]),
@@ -27,26 +25,26 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-client", &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-sdc"]),
     ("pflex-ublk", &["pflex-common", "pflex-sdc", "pflex-client"]),
     ("pflex-bench", &["pflex-proto", "pflex-common"]),
-    // It judges the product from outside: a checker that shares code with what it checks shares its bugs.
+    // A black-box checker: sharing code with the product would share its bugs too.
     ("pflex-jepsen", &[]),
 ];
 
-/// What the tests of `pflex` may use, and `pflex` itself may not.
+/// Crates that `pflex` may have only as dev-dependencies.
 const TESTS_MAY_DEPEND_ON: [&str; 3] = ["pflex-jepsen", "pflex-client", "pflex-ublk"];
 
-/// Crate name -> the names of everything in its three dependency sections.
+/// Each crate's normal, dev and build dependencies, by name.
 type Graph = BTreeMap<String, Vec<String>>;
 
-/// One line for each dependency that goes the wrong way, and for each crate the table above does not know.
+/// Returns one line for each forbidden dependency, and for each crate that `MAY_DEPEND_ON` does not list.
 fn violations(graph: &Graph) -> Vec<String> {
     let allowed: BTreeMap<_, _> = MAY_DEPEND_ON.iter().copied().collect();
     let mut found = Vec::new();
     for (krate, dependencies) in graph {
         let Some(may) = allowed.get(krate.as_str()) else {
-            found.push(format!("{krate} has no place in the crate graph yet: give it one in MAY_DEPEND_ON"));
+            found.push(format!("{krate} is not listed in MAY_DEPEND_ON"));
             continue;
         };
-        // Crates from outside are nobody's business here; a crate of ours is one that the workspace has.
+        // Only workspace crates are checked.
         for dependency in dependencies.iter().filter(|name| graph.contains_key(*name)) {
             if !may.contains(&dependency.as_str()) {
                 found.push(format!("{krate} must not depend on {dependency}"));
@@ -56,13 +54,13 @@ fn violations(graph: &Graph) -> Vec<String> {
     found
 }
 
-/// The workspace's graph, from cargo itself: it knows renamed, optional and target-specific dependencies.
+/// Reads the graph from `cargo metadata`, which resolves renamed, optional and target-specific dependencies.
 fn workspace() -> Graph {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--format-version", "1", "--offline"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
-        .expect("cargo, which built this test, runs");
+        .expect("cargo runs");
     assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
     let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON");
     let name = |value: &Value| value["name"].as_str().expect("packages and dependencies have names").to_owned();
@@ -88,7 +86,7 @@ fn dependencies_go_one_way() {
     assert_eq!(violations(&graph), Vec::<String>::new());
 }
 
-/// The graph that is right, with one dependency planted in it.
+/// Returns the allowed graph with one extra dependency.
 fn planted(krate: &str, dependency: &str) -> Graph {
     let mut graph: Graph = MAY_DEPEND_ON
         .iter()
@@ -120,5 +118,5 @@ fn the_checker_finds_each_planted_dependency() {
 fn the_checker_wants_a_place_for_each_new_crate_and_ignores_outside_ones() {
     assert_eq!(violations(&planted("pflex-sds", "tokio")), Vec::<String>::new());
     let found = violations(&planted("pflex-new", "pflex-proto"));
-    assert_eq!(found, ["pflex-new has no place in the crate graph yet: give it one in MAY_DEPEND_ON"]);
+    assert_eq!(found, ["pflex-new is not listed in MAY_DEPEND_ON"]);
 }

@@ -44,7 +44,7 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
         let mut gone = Vec::new();
         // One of two disks fails; the server keeps serving from the other.
         cluster.kill("sds1");
-        std::fs::write(cluster.dir().join("sds1/device1"), vec![7; 1 << 20]).expect("its process is dead");
+        std::fs::write(cluster.dir().join("sds1/device1"), vec![7; 1 << 20]).expect("the device file is not in use");
         let again = cluster.start_daemon("sds1");
         let one_serves = |rows: &Value| {
             let serves = |path: &str, serves: bool| {
@@ -78,9 +78,9 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
 /// Adds a device to the configuration of a running server, and sends SIGHUP.
 fn add_device(cluster: &Cluster, process: &str, path: &std::path::Path) {
     let file = cluster.dir().join(process).join("config.toml");
-    let mut config = std::fs::read_to_string(&file).expect("up wrote it");
+    let mut config = std::fs::read_to_string(&file).expect("`up` wrote the configuration");
     config.push_str(&format!("\n[[device]]\npath = \"{}\"\nsize_bytes = {}\n", path.display(), 1 << 30));
-    std::fs::write(&file, config).expect("it is ours");
+    std::fs::write(&file, config).expect("the configuration is writable");
     cluster.signal(process, rustix::process::Signal::HUP);
 }
 
@@ -102,7 +102,7 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
             if told.contains(&said) {
                 break;
             }
-            assert!(Instant::now() < deadline, "it is not said that the device is refused: {told}");
+            assert!(Instant::now() < deadline, "the refused device is not reported: {told}");
             std::thread::sleep(Duration::from_millis(200));
         }
         add_device(&cluster, "sds1", &good);
@@ -119,7 +119,11 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
         });
         wait_for_json(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
     });
-    assert_eq!((cluster.pid("sds1"), cluster.registrations("sds1")), (pid, registrations), "it is the same process");
+    assert_eq!(
+        (cluster.pid("sds1"), cluster.registrations("sds1")),
+        (pid, registrations),
+        "the server did not restart"
+    );
     expect_static_data(&mut reader, STATIC_CHUNKS);
     // After a restart the new device is still in service, and the bad one is still refused.
     cluster.kill("sds1");
@@ -143,14 +147,14 @@ fn a_removed_disk_that_is_still_configured_keeps_no_other_from_serving() {
         assert_eq!(devices(&cluster, "sds1", true).len(), 2, "{what}");
     };
     add_device(&cluster, "sds1", &cluster.dir().join("sds1/old"));
-    both_serve("the old one beside the first");
+    both_serve("the old disk and the first one");
     let old = devices(&cluster, "sds1", true)[1];
     cluster.expect(0, &format!("device drain {old} --wait"));
     cluster.expect(0, &format!("device remove {old} --yes"));
 
     let registrations = cluster.registrations("sds1");
     add_device(&cluster, "sds1", &cluster.dir().join("sds1/new"));
-    both_serve("the new one in its place");
+    both_serve("the new disk replaces the old one");
     cluster.kill("sds1");
     let _again = cluster.start_daemon("sds1");
     wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
@@ -170,7 +174,7 @@ fn a_disk_that_is_missing_at_the_start_is_reported_and_serves_once_it_appears() 
     let before = devices(&cluster, "sds1", true);
 
     cluster.kill("sds1");
-    std::fs::rename(&path, &detached).expect("its process is dead");
+    std::fs::rename(&path, &detached).expect("the device file is not in use");
     std::os::unix::fs::symlink(&attached, &path).expect("the name is free");
     let _restarted = cluster.start_daemon("sds1");
     wait_for_json(&cluster, "device list --sds sds1", |rows| rows.to_string().contains("the disk is missing"));
@@ -193,13 +197,13 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
     let mut writer = disk(&cluster);
     for n in 0..16 {
         // Whole chunks go straight to the data area.
-        writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("all is well");
+        writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("the write succeeds");
     }
     // Corrupt one replica of each of two blocks.
     let deadline = Instant::now() + TIMEOUT;
     let mut rotten: Vec<(std::path::PathBuf, u64)> = Vec::new();
     while rotten.len() < 2 {
-        assert!(Instant::now() < deadline, "the blocks never came to the data areas: {rotten:?}");
+        assert!(Instant::now() < deadline, "the blocks never reached the data areas: {rotten:?}");
         rotten.clear();
         for stamp in [1_003, 1_011] {
             let mut copies = (1..=3).filter_map(|n| {
@@ -213,7 +217,8 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
     }
     for (path, place) in &rotten {
         let file = std::fs::OpenOptions::new().write(true).open(path).expect("a device is a file");
-        std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 512], place + 512).expect("it is ours");
+        std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 512], place + 512)
+            .expect("the device file is writable");
     }
     let deadline = Instant::now() + TIMEOUT;
     let mut found = 0;

@@ -1,5 +1,5 @@
-//! The documents against what there is: links lead somewhere, named files exist, commands can be typed, and the table of
-//! settings is the source's. What a document says beyond that is for people to check.
+//! Checks the documentation against the repository: links resolve, named source files exist, `pflex` commands parse,
+//! and the table of settings matches the source.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::{
@@ -10,12 +10,12 @@ use std::{
 };
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// A file is named from the root, or from the crate that its section is about.
-const NAMED_FROM: &[&str] = &["", "mdm-raft/src", "sds/src", "sdc/src"];
-/// The documents have more links, more file names and more commands than this.
-const MINIMUM: usize = 51;
+/// The directories that a source path in a page may be relative to.
+const PATH_ROOTS: &[&str] = &["", "mdm-raft/src", "sds/src", "sdc/src"];
+/// Each check must find at least this many links, paths or commands.
+const MIN_CHECKED: usize = 51;
 
-/// Every page: where it is, and its text.
+/// Returns the path and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let mut paths: Vec<_> =
         ["README.md", "CONTRIBUTING.md", "deploy/README.md"].map(|name| Path::new(ROOT).join(name)).into();
@@ -26,46 +26,46 @@ fn pages() -> Vec<(PathBuf, String)> {
     paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
 }
 
-/// What stands between `open` and `close`, each time.
+/// Returns each substring between `open` and the next `close`.
 fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
     text.split(open).skip(1).filter_map(|rest| rest.split_once(close)).map(|(inside, _)| inside).collect()
 }
 
-/// The inline code spans of a text without code blocks.
+/// Returns the inline code spans of a text without code blocks.
 fn code_spans(prose: &str) -> impl Iterator<Item = &str> {
     prose.split('`').skip(1).step_by(2)
 }
 
-/// The text without its blocks of code.
+/// Returns the text without its fenced code blocks.
 fn prose(text: &str) -> String {
     text.split("```").step_by(2).collect()
 }
 
-/// The names that headings can be linked by.
+/// Returns the link anchor of each heading.
 fn anchors(text: &str) -> Vec<String> {
     let headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
     headings
         .map(|heading| {
-            let kept = heading
+            let slug = heading
                 .to_lowercase()
                 .chars()
                 .filter(|c| c.is_alphanumeric() || " -_".contains(*c))
                 .collect::<String>();
-            kept.replace(' ', "-")
+            slug.replace(' ', "-")
         })
         .collect()
 }
 
-/// Fails if anything is wrong, or if fewer than `minimum` things were checked: a search that finds nothing proves nothing.
-fn assert_all_right(checked: usize, minimum: usize, wrong: &[String]) {
+/// Fails on any error, or if fewer than `minimum` items were checked: an empty search proves nothing.
+fn assert_no_errors(checked: usize, minimum: usize, errors: &[String]) {
     assert!(checked >= minimum, "only {checked} were found, expected at least {minimum}");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 type Pages = [(PathBuf, String)];
 
 #[test]
-fn links_lead_somewhere() {
+fn links_resolve() {
     check_links(&pages());
 }
 
@@ -75,12 +75,12 @@ fn files_that_are_named_exist() {
 }
 
 #[test]
-fn commands_can_be_typed() {
+fn commands_parse() {
     check_commands(&pages());
 }
 
 #[test]
-fn the_table_of_settings_is_the_sources() {
+fn the_settings_table_matches_the_source() {
     check_settings(&settings_source(), &settings_page());
 }
 
@@ -90,13 +90,13 @@ fn each_check_fails_on_empty_input_and_on_a_planted_mistake() {
         *panic::catch_unwind(check).expect_err("the check passed").downcast::<String>().unwrap()
     }
     let checks = [
-        (check_links as fn(&Pages), "[a](no-such-page.md) ", "nothing is at no-such-page.md"),
-        (check_file_names, "`sds/src/no_such_file.rs` ", "there is no sds/src/no_such_file.rs"),
+        (check_links as fn(&Pages), "[a](no-such-page.md) ", "broken link no-such-page.md"),
+        (check_file_names, "`sds/src/no_such_file.rs` ", "missing file sds/src/no_such_file.rs"),
         (check_commands, "`pflex no-such-command` ", "pflex no-such-command"),
     ];
     for (check, mistake, message) in checks {
         assert!(failure(|| check(&[])).starts_with("only 0 were found"));
-        let page = (Path::new(ROOT).join("README.md"), mistake.repeat(MINIMUM));
+        let page = (Path::new(ROOT).join("README.md"), mistake.repeat(MIN_CHECKED));
         assert!(failure(|| check(&[page])).contains(message));
     }
     assert!(failure(|| check_settings("", &settings_page())).starts_with("only 0 were found"));
@@ -104,7 +104,7 @@ fn each_check_fails_on_empty_input_and_on_a_planted_mistake() {
 }
 
 fn check_links(pages: &Pages) {
-    let (mut wrong, mut checked) = (Vec::new(), 0);
+    let (mut errors, mut checked) = (Vec::new(), 0);
     for (page, text) in pages {
         for link in between(&prose(text), "](", ")") {
             if link.contains("://") {
@@ -112,34 +112,34 @@ fn check_links(pages: &Pages) {
             }
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
-            let there = target.exists()
+            let resolves = target.exists()
                 && (anchor.is_empty()
                     || anchors(&fs::read_to_string(&target).unwrap()).iter().any(|name| name == anchor));
             checked += 1;
-            if !there {
-                wrong.push(format!("{}: nothing is at {link}", page.display()));
+            if !resolves {
+                errors.push(format!("{}: broken link {link}", page.display()));
             }
         }
     }
-    assert_all_right(checked, MINIMUM, &wrong);
+    assert_no_errors(checked, MIN_CHECKED, &errors);
 }
 
 fn check_file_names(pages: &Pages) {
-    let (mut wrong, mut checked) = (Vec::new(), 0);
+    let (mut errors, mut checked) = (Vec::new(), 0);
     for (page, text) in pages {
         for name in code_spans(&prose(text)).filter(|name| name.contains('/') && name.ends_with(".rs")) {
             checked += 1;
-            if !NAMED_FROM.iter().any(|from| Path::new(ROOT).join(from).join(name).exists()) {
-                wrong.push(format!("{}: there is no {name}", page.display()));
+            if !PATH_ROOTS.iter().any(|from| Path::new(ROOT).join(from).join(name).exists()) {
+                errors.push(format!("{}: missing file {name}", page.display()));
             }
         }
     }
-    assert_all_right(checked, MINIMUM, &wrong);
+    assert_no_errors(checked, MIN_CHECKED, &errors);
 }
 
-/// With `--help` at its end a command does nothing, but what stands before that is parsed.
+/// Appends `--help` to each command, so that its arguments are parsed but it does not run.
 fn check_commands(pages: &Pages) {
-    let (mut wrong, mut tried) = (Vec::new(), 0);
+    let (mut errors, mut tried) = (Vec::new(), 0);
     for (page, text) in pages {
         let blocks: String = text.split("```").skip(1).step_by(2).collect();
         let typed = blocks.lines().filter_map(|line| line.strip_prefix("$ pflex "));
@@ -152,11 +152,11 @@ fn check_commands(pages: &Pages) {
             tried += 1;
             if !output.status.success() {
                 let why = String::from_utf8_lossy(&output.stderr);
-                wrong.push(format!("{}: pflex {line}: {}", page.display(), why.lines().next().unwrap_or_default()));
+                errors.push(format!("{}: pflex {line}: {}", page.display(), why.lines().next().unwrap_or_default()));
             }
         }
     }
-    assert_all_right(tried, MINIMUM, &wrong);
+    assert_no_errors(tried, MIN_CHECKED, &errors);
 }
 
 fn settings_source() -> String {
@@ -168,7 +168,7 @@ fn settings_page() -> String {
 }
 
 fn check_settings(source: &str, page: &str) {
-    let (mut wrong, mut found) = (Vec::new(), 0);
+    let (mut errors, mut found) = (Vec::new(), 0);
     // RebuildDelay = "rebuild.delay_ms", 600_000, 0..=604_800_000,
     for line in source.lines().filter(|line| line.starts_with("    ") && line.contains("..=") && line.contains(" = \""))
     {
@@ -177,9 +177,9 @@ fn check_settings(source: &str, page: &str) {
         let (default, bounds) = numbers.trim_end_matches(',').split_once(", ").unwrap();
         let row = format!("| `{key}` | {default} | {} |", bounds.replace("..=", " to "));
         if !page.contains(&row) {
-            wrong.push(format!("docs/settings.md has no row {row}"));
+            errors.push(format!("docs/settings.md has no row {row}"));
         }
         found += 1;
     }
-    assert_all_right(found, 11, &wrong);
+    assert_no_errors(found, 11, &errors);
 }

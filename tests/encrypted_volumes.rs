@@ -10,9 +10,9 @@ use std::{
 };
 
 use kit::{
-    Cluster,
+    Cluster, byte_search,
     io::{BLOCK, TIMEOUT, disk_of, eventually, wait_for_json},
-    search, stderr,
+    stderr,
 };
 use pflex_jepsen::nbd::{NbdClient, NbdError};
 
@@ -34,7 +34,10 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     write_key("5a");
     let create = format!("volume create payroll --size 64MiB --key-file {}", key.display());
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-    assert!(stderr(&cluster.run(&create, &[])).contains("chmod 600"), "others could read it");
+    assert!(
+        stderr(&cluster.run(&create, &[])).contains("chmod 600"),
+        "a key file that other users can read is refused"
+    );
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     cluster.expect(0, &create);
     assert_eq!(cluster.json("volume show payroll -o json")["encrypted"], true);
@@ -42,7 +45,7 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
 
     // Without the key the client refuses this volume, and still serves the others.
     let is_refused = || matches!(NbdClient::open(cluster.at(8005), "payroll", TIMEOUT), Err(NbdError::Refused { .. }));
-    assert!(is_refused(), "no key, no volume");
+    assert!(is_refused(), "the volume is refused without its key");
     drop(disk_of(&cluster, "demo"));
 
     let config = cluster.dir().join("sdc1/config.toml");
@@ -62,20 +65,26 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     restart();
     let mut read = vec![1; 2 * BLOCK as usize];
     disk_of(&cluster, "payroll").read(8 * BLOCK, &mut read).unwrap();
-    assert!(read[..BLOCK as usize] == text(), "it is read as it was written, after a restart of the client");
-    assert!(read[BLOCK as usize..].iter().all(|byte| *byte == 0), "what was never written is zeros");
+    assert!(read[..BLOCK as usize] == text(), "the data reads back after a client restart");
+    assert!(read[BLOCK as usize..].iter().all(|byte| *byte == 0), "unwritten blocks read as zeros");
 
     let dir = cluster.dir();
-    eventually("what is not encrypted is found on the disks, so the search works", || {
-        ["sds1", "sds2"].iter().any(|sds| search::in_files(&dir.join(sds), &[b"plain as day".to_vec()])).then_some(())
+    eventually("positive control: the search finds unencrypted data on the disks", || {
+        ["sds1", "sds2"]
+            .iter()
+            .any(|sds| byte_search::in_files(&dir.join(sds), &[b"plain as day".to_vec()]))
+            .then_some(())
     });
     for process in ["mdm1", "sds1", "sds2", "sdc1"] {
-        assert!(!search::in_files(&dir.join(process), &[SECRET.to_vec()]), "{process} has it");
+        assert!(
+            !byte_search::in_files(&dir.join(process), &[SECRET.to_vec()]),
+            "the files of {process} contain the plaintext"
+        );
     }
 
     write_key("a5");
     restart();
-    assert!(is_refused(), "another key is none");
+    assert!(is_refused(), "a wrong key does not open the volume");
 }
 
 /// Writes a key file in the cluster's directory with one key for each digit, and returns its path.

@@ -47,19 +47,19 @@ fn a_full_pool_is_reported_and_recovers_after_trim() {
         cluster.expect(8, "status --check");
         wait_for_json(&cluster, "why volume demo", |why| why.to_string().contains("it is full"));
         let fills = written.load(Ordering::Relaxed);
-        assert!((500..CHUNKS).contains(&fills), "the writer waits after {fills} chunks");
+        assert!((500..CHUNKS).contains(&fills), "the writer stalled after {fills} chunks");
 
         // To delete files, a file system needs a little new space for its journal, and TRIM.
         let mut disk = disk(&cluster);
         for n in 0..8 {
-            disk.write(JOURNAL + n * MIB, &block(n + 1), true).expect("a small write has the spare space");
+            disk.write(JOURNAL + n * MIB, &block(n + 1), true).expect("a small write may use the spare space");
         }
-        assert!(!writer.is_finished(), "a large one has not");
-        disk.trim(0, 300 << 20).expect("deleting always gets through");
-        writer.join().expect("what waited is written");
+        assert!(!writer.is_finished(), "a large write may not use the spare space");
+        disk.trim(0, 300 << 20).expect("a trim succeeds in a full pool");
+        writer.join().expect("the stalled write completes");
         (0..8).for_each(|n| expect_block(&mut disk, JOURNAL + n * MIB, n + 1));
         expect_block(&mut disk, 299 * MIB, 0);
-        disk.trim(300 * MIB, 500 << 20).expect("deleting always gets through");
+        disk.trim(300 * MIB, 500 << 20).expect("a trim succeeds in a full pool");
     });
     wait_for_json(&cluster, "status", |status| {
         status["health"] == "ok" && status["reasons"].as_array().is_some_and(Vec::is_empty)

@@ -499,7 +499,7 @@ fn run_script(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
     if !has_namespaces {
-        eprintln!("no network namespace can be had here; nothing was tested");
+        eprintln!("network namespaces are unavailable; nothing was tested");
         return None;
     }
     let told = Command::new("timeout")

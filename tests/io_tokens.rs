@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use kit::{
     Cluster,
+    byte_search::{encodings, in_files, in_memory},
     forger::Forger,
     io::{block, disk, eventually, expect_block},
-    search::{encodings, in_files, in_memory},
     secrets::Spy,
 };
 use pflex_proto::{
@@ -73,13 +73,15 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
     let started = Instant::now();
     let mut expected = [0; 6];
     for (sds, port) in [("sds1", 9_700), ("sds2", 9_701)] {
-        let device =
-            cluster.json(&format!("device list --sds {sds} -o json"))[0]["id"].as_u64().expect("it has a device");
+        let device = cluster.json(&format!("device list --sds {sds} -o json"))[0]["id"]
+            .as_u64()
+            .expect("the server has a device");
         let device = DeviceId(device.try_into().expect("small"));
         let mut forger = Forger::connect(cluster.at(port), spy.cluster, device, (SDC, process()));
         // The unaltered token opens a session, so each later refusal is due to the alteration alone.
         let (signed, token_key) = secret.sign(&token);
-        let opened = eventually("it has heard of time and volume", || forger.open(&open(signed.clone())).ok());
+        let opened =
+            eventually("the server knows the log time and the volume", || forger.open(&open(signed.clone())).ok());
         let altered = {
             let mut altered = signed.clone();
             altered[30] ^= 1;
@@ -125,15 +127,18 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
             *sum += more;
         }
     }
-    eventually("all of them are counted", || (counts(&cluster)? == expected).then_some(()));
+    eventually("every refused token is counted", || (counts(&cluster)? == expected).then_some(()));
     let told = events(&cluster);
     let minutes = usize::try_from(started.elapsed().as_secs() / 60).expect("few");
-    assert!((1..=1 + minutes).contains(&told.len()), "once a minute for a source, from whichever server: {told:?}");
+    assert!(
+        (1..=1 + minutes).contains(&told.len()),
+        "expected one event per minute and source, across all servers: {told:?}"
+    );
     assert_eq!(told[0]["severity"], "warning", "{told:?}");
     assert!(told.iter().any(|event| event["object"] == "sdc #77"), "{told:?}");
     // The real client is unaffected, and no other source is reported.
     let mut disk = disk(&cluster);
-    disk.write(0, &block(7), false).expect("it may");
+    disk.write(0, &block(7), false).expect("the real client's IO succeeds");
     expect_block(&mut disk, 0, 7);
     let rows = cluster.json("token refused -o json");
     let accused = |row: &&Value| ["forged", "replayed", "foreign"].iter().any(|kind| row[kind].as_u64() != Some(0));
@@ -145,13 +150,13 @@ fn the_search_finds_every_encoding_across_read_boundaries() {
     let secret: Vec<u8> = (1..=32).collect();
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("deep/in/it");
-    std::fs::create_dir_all(file.parent().expect("it has one")).expect("a directory");
+    std::fs::create_dir_all(file.parent().expect("the path has a parent")).expect("a directory");
     for (form, before) in encodings(&secret).into_iter().flat_map(|form| [(form.clone(), 0), (form, (1 << 20) - 7)]) {
-        std::fs::write(&file, [vec![0xab; before], form, b"tail".to_vec()].concat()).expect("it is written");
+        std::fs::write(&file, [vec![0xab; before], form, b"tail".to_vec()].concat()).expect("the file is written");
         assert!(in_files(dir.path(), &encodings(&secret)), "after {before} bytes");
     }
-    std::fs::write(&file, &secret[..31]).expect("it is written");
-    assert!(!in_files(dir.path(), &encodings(&secret)), "a part of it is not it");
+    std::fs::write(&file, &secret[..31]).expect("the file is written");
+    assert!(!in_files(dir.path(), &encodings(&secret)), "a partial secret does not match");
 }
 
 /// I7. The secret can sign any token, so a client gets only tokens, and keys derived from a single token.
@@ -165,12 +170,12 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
     });
     let spy = Spy::register(&cluster);
     let mut disk = disk(&cluster);
-    disk.write(0, &block(1), false).expect("it may");
+    disk.write(0, &block(1), false).expect("the client's IO succeeds");
     let mut secrets = spy.secrets();
     let rotated = || cluster.run("cluster rotate-secret", &[]).status.success().then_some(());
     eventually("the secret is rotated", rotated);
     eventually("the client uses a token of the new generation", || {
-        disk.write(0, &block(2), false).expect("a rotation stops nothing");
+        disk.write(0, &block(2), false).expect("IO continues after a rotation");
         let tokens = cluster.json("token list -o json");
         tokens.as_array()?.iter().any(|token| token["key_id"] == 2 && token["writes"].as_u64() > Some(0)).then_some(())
     });
@@ -183,9 +188,12 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
         assert!(!in_memory(sdc.pid(), &encodings(secret)), "the client has secret {key} in its memory");
         assert!(!in_files(&of_sdc, &encodings(secret)), "the client has secret {key} in a file");
         // Positive control: the search finds the secret in the MDM. An SDS keeps only the derived HMAC state.
-        assert!(in_memory(mdm.pid(), &encodings(secret)), "the MDM has no secret {key}: the search is blind");
+        assert!(
+            in_memory(mdm.pid(), &encodings(secret)),
+            "positive control failed: secret {key} was not found in the MDM"
+        );
     }
     let known = encodings(spy.cluster.as_bytes());
-    assert!(in_memory(sdc.pid(), &known), "the client does not know its cluster: the search is blind");
+    assert!(in_memory(sdc.pid(), &known), "positive control failed: the cluster id was not found in the client");
     expect_block(&mut disk, 0, 2);
 }

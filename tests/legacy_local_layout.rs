@@ -7,7 +7,7 @@ use std::path::Path;
 
 use kit::{Cluster, stderr};
 
-/// Writes the marker file as that build left it before creating any process.
+/// Writes `cluster.toml` as that build left it before creating any process.
 fn prepare(dir: &Path, port_offset: u16) {
     std::fs::create_dir_all(dir).expect("a directory");
     let text = format!(
@@ -19,7 +19,9 @@ fn prepare(dir: &Path, port_offset: u16) {
 }
 
 fn entries(dir: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(dir).expect("it is there").map(|entry| entry.expect("it can be read").file_name());
+    let entries = std::fs::read_dir(dir)
+        .expect("the directory exists")
+        .map(|entry| entry.expect("the entry is readable").file_name());
     let mut names: Vec<_> = entries.map(|name| name.to_string_lossy().into_owned()).collect();
     names.sort_unstable();
     names
@@ -43,10 +45,10 @@ fn a_cluster_with_directories_numbered_from_zero_still_works() {
 
     // An MDM configuration with the old key spellings still works.
     let config = dir.join("mdm0/config.toml");
-    let text = std::fs::read_to_string(&config).expect("it is there");
+    let text = std::fs::read_to_string(&config).expect("the configuration exists");
     let older = text.replace("\ndata_dir = ", "\ndir = ").replace("\npid_file = ", "\npid-file = ");
     assert!(older.contains("\ndir = ") && older.contains("\npid-file = "), "{text}");
-    std::fs::write(&config, older).expect("it is ours");
+    std::fs::write(&config, older).expect("the configuration is writable");
     cluster.kill("mdm0");
     let output = cluster.up(0);
     assert!(stderr(&output).contains("starting mdm1 (in mdm0/)\n"), "{}", stderr(&output));
@@ -56,10 +58,10 @@ fn a_cluster_with_directories_numbered_from_zero_still_works() {
     assert_eq!(grown.status.code(), Some(0), "{}", stderr(&grown));
     assert!(stderr(&grown).contains("starting sds3 (in sds2/)\n"), "{}", stderr(&grown));
     assert_eq!(cluster.expect(0, "sds list -o name"), "sds1\nsds2\nsds3\n");
-    let marker = std::fs::read_to_string(dir.join("cluster.toml")).expect("it is there");
-    assert!(marker.starts_with("format = 1\n"), "the earlier build could not go on: {marker}");
+    let marker = std::fs::read_to_string(dir.join("cluster.toml")).expect("cluster.toml exists");
+    assert!(marker.starts_with("format = 1\n"), "the older build could not read this format: {marker}");
 
     let output = cluster.run("down --wipe --yes --dir", &[&dir.display().to_string()]);
     assert!(stderr(&output).contains("sds2 (in sds1/) stopped\n"), "{}", stderr(&output));
-    assert!(!dir.exists(), "nothing of it is left");
+    assert!(!dir.exists(), "the wipe leaves no files");
 }

@@ -45,7 +45,7 @@ fn rounds(seed: u64) -> Vec<Round> {
 /// Uses the build directory, which is on a real disk; /tmp may be a tmpfs.
 fn scratch() -> TempDir {
     let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    fs::create_dir_all(parent).expect("cargo names a place that can be made");
+    fs::create_dir_all(parent).expect("cargo's temporary directory can be created");
     tempfile::Builder::new().prefix("cluster-").tempdir_in(parent).expect("a temporary directory")
 }
 
@@ -112,7 +112,7 @@ fn snapshots_that_are_taken_one_by_one_do_not_pass_for_a_group() {
     let scratch = scratch();
     let planted =
         Config { snapshots: Some(Method::OneByOne), ..config(seed(), 1, Faults::These(Vec::new()), &scratch) };
-    let verdict = run(&planted, &|| false).expect("it runs");
+    let verdict = run(&planted, &|| false).expect("the run completes");
     assert!(!verdict.passed() && verdict.to_string().contains("is in, but not write"), "{verdict}");
 }
 

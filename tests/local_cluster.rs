@@ -63,7 +63,7 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
         assert_eq!(cluster.expect(0, &format!("{words} -o csv")).lines().count(), rows + header, "{words}");
     }
     for words in ["domain show default", "pool show default", "sds show sds1", "sdc show sdc1", "volume show demo"] {
-        let name = words.rsplit(' ').next().expect("it has words");
+        let name = words.rsplit(' ').next().expect("the command has several words");
         assert_eq!(cluster.expect(0, &format!("{words} -o name")), format!("{name}\n"));
     }
     cluster.expect(0, "sds add sds9 --domain default");
@@ -125,16 +125,16 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     cluster.kill("mdm1");
     cluster.expect(6, "volume create x --size 4KiB --timeout 1s");
     let (data, aside) = (cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/aside"));
-    std::fs::rename(&data, &aside).expect("its process is dead");
+    std::fs::rename(&data, &aside).expect("the store is not in use");
     let output = cluster.run("up --timeout 3s --dir", &[&cluster.dir().display().to_string()]);
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
     assert!(stderr(&output).contains("replace-node"), "{}", stderr(&output));
-    assert!(!data.exists(), "a lost store stays lost");
+    assert!(!data.exists(), "a lost store is not recreated");
     std::fs::rename(&aside, &data).expect("the directory is as before");
 
     // Restart the whole cluster.
     cluster.expect(0, &format!("down --dir {}", cluster.dir().display()));
-    assert_eq!(cluster.pid("sds1"), None, "a clean end leaves no pid");
+    assert_eq!(cluster.pid("sds1"), None, "a clean exit empties the pid file");
     cluster.up(0);
     assert_eq!(cluster.expect(0, "volume list -o name"), "demo\n");
 
@@ -169,7 +169,11 @@ fn up_skips_removed_servers_and_does_not_wait_for_foreign_ones() {
 
     let output = cluster.run("up --sds 4 --dir", &[&cluster.dir().display().to_string()]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    assert_eq!((cluster.pid("sds3"), cluster.pid("sds4").is_some()), (None, true), "another one in its place");
+    assert_eq!(
+        (cluster.pid("sds3"), cluster.pid("sds4").is_some()),
+        (None, true),
+        "a new server replaces the removed one"
+    );
 }
 
 impl Cluster {
@@ -197,21 +201,21 @@ impl Cluster {
     }
 
     fn nbd(&self) -> NbdClient {
-        let config = std::fs::read_to_string(self.dir().join("sdc1/config.toml")).expect("`up` made it");
+        let config = std::fs::read_to_string(self.dir().join("sdc1/config.toml")).expect("`up` created the file");
         let config: toml::Table = config.parse().expect("TOML");
         let address = config["nbd"].as_str().expect("an address").parse::<std::net::SocketAddr>().expect("an address");
-        NbdClient::open(address, "demo", TIMEOUT).expect("the volume is there")
+        NbdClient::open(address, "demo", TIMEOUT).expect("the volume is exported")
     }
 
     fn read(&self) -> u8 {
         let mut block = vec![0; 4096];
-        self.nbd().read(0, &mut block).expect("it is served");
+        self.nbd().read(0, &mut block).expect("the read succeeds");
         assert!(block.iter().all(|byte| *byte == block[0]), "a block is never torn");
         block[0]
     }
 
     fn write(&self, byte: u8) {
-        self.nbd().write(0, &[byte; 4096], true).expect("it is served");
+        self.nbd().write(0, &[byte; 4096], true).expect("the write succeeds");
     }
 }
 
@@ -236,7 +240,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
 
     // Restore the MDM from the backup, in which sds2 is in sync. sds1 and the client keep running.
     cluster.kill("mdm1");
-    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
+    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("the store is not in use");
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
     cluster.expect(2, &format!("cluster restore {backup} --config {config}"));
     cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
@@ -248,7 +252,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     assert!(cluster.expect(0, "why cluster").contains("recovering"));
     cluster.expect(4, "cluster end-recovery --without sds2 --yes");
     cluster.expect(0, "cluster end-recovery");
-    assert_eq!(cluster.read(), 2, "the stale copy was served");
+    assert_eq!(cluster.read(), 2, "the stale replica was served");
     cluster.wait_for_success("status --check");
     assert_eq!(cluster.read(), 2);
 
@@ -264,8 +268,8 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     cluster.wait_for_json("sds show sds1", |sds| sds["status"] == "ACTIVE");
     cluster.expect(4, "pg force-promote default.0 --copy sds2 --yes");
     let chunk = cluster.json("volume chunks demo --count 1 -o json");
-    let pg = chunk[0]["pg"].as_str().expect("a chunk is in a group").to_owned();
-    std::fs::remove_dir_all(cluster.dir().join("sds2/data/sds_local.db")).expect("its process is dead");
+    let pg = chunk[0]["pg"].as_str().expect("a chunk belongs to a PG").to_owned();
+    std::fs::remove_dir_all(cluster.dir().join("sds2/data/sds_local.db")).expect("the server's files are not in use");
     let _emptied = cluster.start_daemon("sds2");
     // The device may hold the last replica of a PG, so only an operator can reset it.
     let devices = cluster.wait_for_json("device list --sds sds2", |rows| rows[0]["refused"].is_string());
@@ -278,11 +282,11 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     cluster.expect(2, &format!("pg force-promote {pg} --copy sds1"));
     cluster.expect(3, &format!("pg force-promote {pg} --copy sds9 --yes"));
     cluster.expect(0, &format!("pg force-promote {pg} --copy sds1 --yes"));
-    assert_eq!(cluster.read(), 2, "what only the lost copy had is lost, the rest is there");
+    assert_eq!(cluster.read(), 2, "only the writes that the promoted replica missed are lost");
     let events = cluster.expect(0, "event list --severity critical");
     assert!(events.contains("forced promotion of the replica on device"), "{events}");
     cluster.write(4);
     cluster.wait_for_json(&format!("pg show {pg}"), |pg| pg["state"] == "active");
     drop(old);
-    assert_eq!(cluster.read(), 4, "the copy that lost its data was filled from the one that was promoted");
+    assert_eq!(cluster.read(), 4, "the reset replica was resynced from the promoted one");
 }

@@ -36,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Watches the map until revision `goal`, resuming after each break, and records the updates in a shared history. If
 /// `roams`, each new stream uses the next member, as clients do.
 async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<AtomicU64>, history: Arc<Mutex<History>>) {
-    let newest = || history.lock().expect("nobody panics with it").newest;
+    let newest = || history.lock().expect("the lock is not poisoned").newest;
     let there = || {
         let goal = goal.load(Ordering::Acquire);
         goal > 0 && newest() >= goal
@@ -58,7 +58,7 @@ async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<Ato
         };
         while !there() {
             match tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(reply))) => history.lock().expect("nobody panics with it").record(reply),
+                Ok(Ok(Some(reply))) => history.lock().expect("the lock is not poisoned").record(reply),
                 Ok(Ok(None) | Err(_)) | Err(_) => break,
             }
         }
@@ -71,7 +71,7 @@ async fn create_domain(client: &MdmClient, name: &str) {
         let create = CreateDomainRequest { request: Some(request), name: name.to_owned(), if_not_exists: false };
         async move { AdminClient::new(connection).create_domain(create).await }
     });
-    created.await.expect("a write waits until somebody leads");
+    created.await.expect("a write waits until there is a leader");
 }
 
 /// Creates domains one after the other, and returns their names.
@@ -101,10 +101,10 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
     let watchers: Vec<_> = watching
         .map(|(n, told)| runtime.spawn(follow(members.clone(), n, n >= 3, goal.clone(), told.clone())))
         .collect();
-    let so_far = || told.iter().map(|told| told.lock().expect("nobody panics with it").clone()).collect::<Vec<_>>();
+    let so_far = || told.iter().map(|told| told.lock().expect("the lock is not poisoned").clone()).collect::<Vec<_>>();
     let writers: Vec<_> = (0..3).map(|n| runtime.spawn(write(n, members.clone(), over.clone()))).collect();
     for round in 0..KILLS {
-        let leader = cluster.json("cluster status")["leader"].as_u64().expect("somebody leads");
+        let leader = cluster.json("cluster status")["leader"].as_u64().expect("there is a leader");
         cluster.kill(&format!("mdm{leader}"));
         // Commit a change under the new leader before the killed member returns.
         cluster.expect(0, &format!("domain create between-{round}"));
@@ -114,7 +114,7 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
     let histories: Vec<History> = runtime.block_on(async {
         let mut made: Vec<String> = (0..KILLS).map(|round| format!("between-{round}")).collect();
         for writer in writers {
-            made.extend(writer.await.expect("it writes"));
+            made.extend(writer.await.expect("the writer does not panic"));
         }
         let client = MdmClient::new("last", members, &TlsContext::plaintext());
         // A restarted member retains few changes, so lagging watchers get a full map. Write until the histories have
@@ -126,14 +126,14 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
             let name = format!("last-{n}");
             create_domain(&client, &name).await;
             made.push(name);
-            assert!(made.len() < MAX_DOMAINS, "no watcher is told of all these changes");
+            assert!(made.len() < MAX_DOMAINS, "no watcher received enough updates");
         }
         let revision = cluster.json("cluster status")["revision"].as_u64().expect("a number");
         // Not every log entry changes the map, so make one more change after the goal.
         goal.store(revision, Ordering::Release);
         create_domain(&client, "after").await;
         for watcher in watchers {
-            watcher.await.expect("it watches");
+            watcher.await.expect("the watcher does not panic");
         }
         let histories: Vec<History> = so_far();
         assert_eq!(check(&histories, &made), Ok(()), "seed {seed}");
@@ -142,5 +142,5 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
     });
     let relisted: Vec<usize> = histories.iter().map(History::relist_count).collect();
     let updates: Vec<usize> = histories.iter().map(|history| history.updates().count()).collect();
-    println!("{KILLS} leaders killed; updates told to each watcher {updates:?}, full maps again {relisted:?}");
+    println!("{KILLS} leaders killed; updates per watcher {updates:?}, full map resends {relisted:?}");
 }

@@ -54,7 +54,8 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
 
     // IO continues without a quorum, and while a new leader issues tokens whose log time the servers do not know yet.
     let kept = cluster.dir().join("sdc1/data/kept-tokens");
-    let modified = || std::fs::metadata(&kept).and_then(|file| file.modified()).expect("it keeps its tokens");
+    let modified =
+        || std::fs::metadata(&kept).and_then(|file| file.modified()).expect("the client persists its tokens");
     kill_mdms(&cluster);
     let away = Instant::now();
     let mut written = 50;
@@ -69,7 +70,7 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
     }
     let mdms: Vec<_> = (1..=3).map(|n| cluster.start_daemon(&format!("mdm{n}"))).collect();
     let old = modified();
-    eventually("a newer token is kept", || {
+    eventually("a newer token is persisted", || {
         use_it();
         (modified() > old).then_some(())
     });
@@ -88,10 +89,10 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
         drop(disk);
         cluster.kill("sdc1");
         // The lock and the ports are released when the client's last thread exits.
-        let lock = std::fs::File::open(cluster.dir().join("sdc1/pid")).expect("it wrote its pid");
+        let lock = std::fs::File::open(cluster.dir().join("sdc1/pid")).expect("the client wrote its pid file");
         eventually("the killed client is gone", || lock.try_lock().is_ok().then_some(()));
         drop(lock);
-        let config = std::fs::read_to_string(copy.join("config.toml")).expect("it was copied");
+        let config = std::fs::read_to_string(copy.join("config.toml")).expect("the configuration was copied");
         let mut config: toml::Table = config.parse().expect("TOML");
         config.remove("nbd_socket");
         let data = copy.join("data").display().to_string();
@@ -101,19 +102,19 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
         for (port, value) in [("nbd", 8305), ("control", 8303), ("management", 8304)] {
             config.insert(port.into(), cluster.at(value).to_string().into());
         }
-        std::fs::write(copy.join("config.toml"), config.to_string()).expect("it is ours");
-        let log = std::fs::File::create(copy.join("log")).expect("it is ours");
+        std::fs::write(copy.join("config.toml"), config.to_string()).expect("the file is writable");
+        let log = std::fs::File::create(copy.join("log")).expect("the file is writable");
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(["sdc", "--config"]).arg(copy.join("config.toml")).env_clear().stdin(Stdio::null());
         let _copied = ClientProcess(command.stderr(log).spawn().expect("the binary runs"));
         let refused = scope.spawn(move || {
-            eventually("the copy says why it waits", || {
+            eventually("the copied client logs why it waits", || {
                 let log = std::fs::read_to_string(copy.join("log")).unwrap_or_default();
                 log.contains("the cache was copied from another directory").then_some(())
             });
         });
 
-        let log = std::fs::File::create(cluster.dir().join("sdc1/log-again")).expect("it is ours");
+        let log = std::fs::File::create(cluster.dir().join("sdc1/log-again")).expect("the file is writable");
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(["sdc", "--config"]).arg(cluster.dir().join("sdc1/config.toml")).env_clear().stdin(Stdio::null());
         let _client = ClientProcess(command.stderr(log).spawn().expect("the binary runs"));
@@ -128,14 +129,14 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
         }
         refused.join().expect("the copy was refused");
         let nobody = NbdClient::open(cluster.at(8305), "demo", Duration::from_secs(1));
-        assert!(nobody.is_err(), "the copy serves nobody");
+        assert!(nobody.is_err(), "the copied client exports no volume");
         drop(_copied);
 
         // The MDMs return. The client registers and gets new tokens, and IO continues on the same connection.
         let _mdms: Vec<_> = (1..=3).map(|n| cluster.start_daemon(&format!("mdm{n}"))).collect();
         eventually("the MDMs are back", || cluster.run("cluster status", &[]).status.success().then_some(()));
         let asked = modified();
-        eventually("it has newer tokens", || (modified() > asked).then_some(()));
+        eventually("the client has newer tokens", || (modified() > asked).then_some(()));
         for stamp in resumed..resumed + 200 {
             write(&mut disk, stamp);
             expect_stamp(&mut disk, stamp);

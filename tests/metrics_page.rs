@@ -38,20 +38,20 @@ fn names_and_units_are_well_formed() {
             };
             text.split('.').count() > 1 && text.split('.').all(part)
         };
-        assert!(is_name(name), "{name} is no name: lower case words with dots between them");
+        assert!(is_name(name), "{name} is not a valid name: use lower-case words separated by dots");
         assert!(
             instrument.attributes.iter().all(|attribute| is_name(attribute)),
             "{name}: {:?}",
             instrument.attributes
         );
         let counts = unit.starts_with('{') && unit.ends_with('}');
-        assert!(["s", "By", "1"].contains(&unit) || counts, "{name}: {unit} is no base unit");
+        assert!(["s", "By", "1"].contains(&unit) || counts, "{name}: {unit} is not a base unit");
         assert!(
             !name.ends_with("total") && !name.ends_with("seconds"),
-            "{name}: its unit and kind are added by themselves"
+            "{name}: the unit and type suffixes are added automatically"
         );
-        assert!(instrument.description.ends_with('.'), "{name}: a description is a sentence");
-        assert!(series.insert(openmetrics::name(name, unit, instrument.kind)), "{name} is there twice");
-        assert!(instrument.kind != Kind::Histogram || unit != "1", "{name}: a histogram is of times or of sizes");
+        assert!(instrument.description.ends_with('.'), "{name}: the description must be a sentence");
+        assert!(series.insert(openmetrics::name(name, unit, instrument.kind)), "{name} is defined twice");
+        assert!(instrument.kind != Kind::Histogram || unit != "1", "{name}: a histogram must measure time or size");
     }
 }

@@ -35,27 +35,28 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     let aside = |name: &str| cluster.dir().join(name).join("on-its-own-disk");
     for name in SERVERS {
         cluster.kill(name);
-        std::fs::rename(data(name), aside(name)).expect("its process is dead");
+        std::fs::rename(data(name), aside(name)).expect("the data directory is not in use");
         // An empty mount point.
-        std::fs::create_dir(data(name)).expect("it was moved");
+        std::fs::create_dir(data(name)).expect("the mount point is created");
     }
     let _running = SERVERS.map(|name| cluster.start_daemon(name));
     for name in SERVERS {
         wait_for_json(&cluster, &format!("device list --sds {name}"), is_refused);
         assert!(cluster.expect(0, &format!("why sds {name}")).contains("check that the data directory is mounted"));
         assert!(cluster.expect(0, &format!("sds show {name}")).contains("check that the data directory is mounted"));
-        let made = std::fs::read_dir(data(name)).expect("it is there").count();
-        assert_eq!(made, 0, "nothing is made where the right directory belongs");
+        let made = std::fs::read_dir(data(name)).expect("the mount point exists").count();
+        assert_eq!(made, 0, "the server creates nothing in the empty mount point");
     }
     assert!(cluster.expect(0, "status").contains("check that the data directory is mounted"));
     assert!(cluster.expect(0, "event list -o json").contains("device.refused"));
-    // Servers without an open device confirm maps too. Otherwise the unmap would fail: their tokens outlast its timeout.
+    // Servers without an open device confirm maps too. Otherwise the unmap would fail: their tokens outlast its
+    // timeout.
     cluster.expect(0, "volume create other --size 1MiB");
     cluster.expect(0, "volume map other sdc1 --wait");
     let unmapped = cluster.run("volume unmap other sdc1 --yes", &[]);
     assert!(unmapped.status.success(), "{}", kit::stderr(&unmapped));
     for name in SERVERS {
-        std::fs::remove_dir(data(name)).expect("it is empty");
+        std::fs::remove_dir(data(name)).expect("the mount point is empty");
         std::fs::rename(aside(name), data(name)).expect("mounted");
         wait_for_json(&cluster, &format!("device list --sds {name}"), is_in_service);
     }

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const BLOCK: u64 = 4_096;
 const BLOCKS: u64 = 1_024;
 
-/// Writes and reads back until `over` is set. Every operation must succeed and every block must match.
+/// Writes and reads back until `stop` is set. Every operation must succeed and every block must match.
 fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = NbdClient::open(cluster.at(8005), "demo", TIMEOUT).expect("the volume is exported");
     let mut block = vec![0; BLOCK as usize];
@@ -40,7 +40,7 @@ fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
     let status = cluster.json("cluster status");
     let keys = status["keys"].as_array().expect("a list");
     let number = |key: &serde_json::Value| key["key_id"].as_u64().expect("a number");
-    let state = |key: &serde_json::Value| key["state"].as_str().expect("a word").to_owned();
+    let state = |key: &serde_json::Value| key["state"].as_str().expect("a string").to_owned();
     keys.iter().map(|key| (number(key), state(key))).collect()
 }
 
@@ -69,7 +69,7 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
         wait(&[(1, "retiring"), (2, "signing")]);
         println!("signing after {} ms", began.elapsed().as_millis());
         wait(&[(2, "signing")]);
-        println!("the old one is gone after {} ms", began.elapsed().as_millis());
+        println!("the old secret was dropped after {} ms", began.elapsed().as_millis());
         // IO now uses tokens of the new generation.
         let before = done.load(Ordering::Relaxed);
         let tokens = cluster.json("token list -o json");
@@ -110,7 +110,7 @@ fn a_client_without_approval_has_no_io() {
         cluster.expect(0, "sdc revoke sdc1");
         let before = done.load(Ordering::Relaxed);
         std::thread::sleep(Duration::from_secs(2));
-        assert!(done.load(Ordering::Relaxed) <= before + 1, "what was executed before may have been answered since");
+        assert!(done.load(Ordering::Relaxed) <= before + 1, "only operations in flight at the revocation may complete");
         assert_eq!(cluster.json("sdc show sdc1 -o json")["approved"].as_bool(), Some(false));
         cluster.expect(0, "sdc approve sdc1");
         more_than(before + 50);
@@ -141,7 +141,9 @@ fn garbage_on_every_port_does_not_disturb_io() {
                     _ => vec![0xff; 64],
                 };
                 garbage.extend((0..2_048_u64).map(|byte| (byte.wrapping_mul(0x9e37_79b9 + n) >> 7) as u8));
-                let Ok(mut connection) = TcpStream::connect(cluster.at(port)) else { panic!("port {port} refuses") };
+                let Ok(mut connection) = TcpStream::connect(cluster.at(port)) else {
+                    panic!("port {port} refuses connections")
+                };
                 // The server may close the connection before everything is sent.
                 drop(connection.write_all(&garbage));
                 held.push(connection);
@@ -156,7 +158,7 @@ fn garbage_on_every_port_does_not_disturb_io() {
         over.store(true, Ordering::Relaxed);
     });
     let now: Vec<_> = processes.iter().map(|process| cluster.pid(process)).collect();
-    assert_eq!(now, pids, "nobody started anew");
+    assert_eq!(now, pids, "no process restarted");
     cluster.expect(0, "status --check");
 }
 
@@ -186,7 +188,7 @@ fn five_mdms_survive_two_kills_and_report_them() {
     for (id, role, state) in members() {
         let dead = gone.contains(&id);
         assert_eq!(state, if dead { "unreachable" } else { "up" }, "mdm {id}");
-        assert!(!dead || role != "leader", "mdm {id} is dead and does not lead");
+        assert!(!dead || role != "leader", "mdm {id} is down and cannot be the leader");
     }
     let status = cluster.json("cluster status");
     assert_eq!(status["health"].as_str(), Some("degraded"));
@@ -222,7 +224,7 @@ fn a_server_is_down_for_maintenance_and_io_goes_on() {
         while cluster.json("rebuild list --unfinished -o json")[0]["waits_for"]
             != serde_json::json!(["server sds1 is in maintenance"])
         {
-            assert!(began.elapsed() < TIMEOUT, "its copies are not missed");
+            assert!(began.elapsed() < TIMEOUT, "no replicas are rebuilt during maintenance");
             std::thread::sleep(Duration::from_millis(100));
         }
         go_on();
@@ -256,7 +258,7 @@ fn a_flood_of_the_management_port_disturbs_neither_the_control_port_nor_io() {
     kit::io::under_io(&cluster, || {
         let mut held = Vec::new();
         for _ in 0..FLOOD {
-            held.push(TcpStream::connect(management).expect("it listens"));
+            held.push(TcpStream::connect(management).expect("the port accepts connections"));
         }
         // Connections over the limit are closed at once, and the others when their handshake times out.
         for _ in 0..20 {

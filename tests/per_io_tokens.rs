@@ -23,7 +23,7 @@ use pflex_proto::{
 
 const VOLUME: &str = "single";
 
-/// Writes each block and reads it back until `over` is set.
+/// Writes each block and reads it back until `stop` is set.
 fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk_of(cluster, VOLUME);
     for n in 0_u64.. {
@@ -47,15 +47,15 @@ fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
     let across: Vec<u8> = (0..3 * MIB).map(|at| (at / 977) as u8).collect();
     first.write(MIB / 2 + 123, &across, true).expect("a write of four chunks");
     let mut read = vec![0; across.len()];
-    first.read(MIB / 2 + 123, &mut read).expect("it is read");
-    assert!(read == across, "what was written");
+    first.read(MIB / 2 + 123, &mut read).expect("the read succeeds");
+    assert!(read == across, "the data reads back");
     first.flush().expect("a flush needs no token");
     drop(first);
 
     let of_a_write = |token: &&serde_json::Value| number(token, "operation_id") != 0 && number(token, "writes") <= 1;
     let tokens = cluster.json("token list --volume single -o json");
     let writes = tokens.as_array().expect("a list").iter().filter(of_a_write).count();
-    assert!(writes >= 4, "each part of a write had one: {tokens}");
+    assert!(writes >= 4, "each part of a write has its own token: {tokens}");
 
     let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
@@ -122,7 +122,7 @@ impl Client {
         let generation = Generation { boot, counter: 1, process };
         let (signed, token_key) = secret.sign(&token);
         let request = OpenSession { volume: token.volume, generation, token: signed, renews: None };
-        let opened = eventually("it has heard of time and volume", || forger.open(&request).ok());
+        let opened = eventually("the server knows the log time and the volume", || forger.open(&request).ok());
         let key = token_key.session_key(&opened.nonce, &generation, device);
         Self { forger, secret, session: opened.session, key, sequence: 0, token, device }
     }
@@ -189,9 +189,9 @@ fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
     cluster.kill("sds1");
     // `up` would wait for a healthy cluster, which never happens because the spy sends no heartbeats.
     let _back = cluster.start_daemon("sds1");
-    let now = eventually("it is back", || Some(cluster.incarnation("sds1")).filter(|now| *now > before));
+    let now = eventually("the server has restarted", || Some(cluster.incarnation("sds1")).filter(|now| *now > before));
     let mut client = Client::open(&cluster, &spy, 2);
-    for (token, what) in [(&used, "used before"), (&spare, "of before")] {
+    for (token, what) in [(&used, "already used"), (&spare, "issued before the restart")] {
         assert_eq!(client.read(&pg_epochs, chunk, token), Err(RefusalCode::NotReady), "{what}");
     }
     // A token for the new incarnation is accepted, whichever replica is the primary by now.

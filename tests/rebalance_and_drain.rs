@@ -27,7 +27,7 @@ fn all_pgs_active(rows: &Value) -> bool {
 fn add_server(cluster: &Cluster) -> Daemon {
     cluster.expect(0, "sds add sds4 --domain default");
     let dir = cluster.dir();
-    let mut config = std::fs::read_to_string(dir.join("sds3/config.toml")).expect("up wrote it");
+    let mut config = std::fs::read_to_string(dir.join("sds3/config.toml")).expect("`up` wrote the configuration");
     config = config.replace("sds3", "sds4");
     for port in [9_702, 9_102, 9_202] {
         config = config.replace(&cluster.at(port).to_string(), &cluster.at(port + 1).to_string());
@@ -60,7 +60,7 @@ fn adding_and_draining_servers_never_degrades_a_pg() {
         let after = cluster.json("pg list -o json");
         let within = count_moved_primaries(&before, &after, &format!("sds2/{device}"), &format!("sds2/{sibling}"));
         // Such a resync uses a connection from the server to its own address.
-        assert!(within > 0, "no copy that its device led moved to the other device of its server");
+        assert!(within > 0, "no primary replica moved to the other device of its server");
         cluster.expect(0, &format!("device remove {device} --yes"));
         fourth
     });
@@ -72,7 +72,7 @@ fn adding_and_draining_servers_never_degrades_a_pg() {
     let jobs = cluster.json("rebuild list -o json");
     let kinds: Vec<&str> = jobs.as_array().expect("a list").iter().filter_map(|job| job["kind"].as_str()).collect();
     assert!(kinds.contains(&"rebalance") && kinds.contains(&"drain"), "{kinds:?}");
-    assert!(!kinds.contains(&"rebuild"), "a copy was missing: {jobs}");
+    assert!(!kinds.contains(&"rebuild"), "a PG was degraded: {jobs}");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn protected_maintenance_never_degrades_a_pg() {
         assert!(all_pgs_active(&cluster.json("pg list -o json")));
         cluster.kill("sds1");
         wait_for_json(&cluster, "sds show sds1", |row| row["alive"] == false);
-        assert!(all_pgs_active(&cluster.json("pg list -o json")), "all copies are elsewhere");
+        assert!(all_pgs_active(&cluster.json("pg list -o json")), "all replicas are on other servers");
         let again = cluster.start_daemon("sds1");
         cluster.expect(0, "sds maintenance exit sds1 --wait --timeout 120s");
         // Three servers share 128 replicas.
@@ -99,7 +99,7 @@ fn protected_maintenance_never_degrades_a_pg() {
     wait_for_json(&cluster, "pg list", all_pgs_active);
     let jobs = cluster.json("rebuild list -o json");
     let kinds: Vec<&str> = jobs.as_array().expect("a list").iter().filter_map(|job| job["kind"].as_str()).collect();
-    assert!(!kinds.contains(&"rebuild"), "a copy was missing: {jobs}");
+    assert!(!kinds.contains(&"rebuild"), "a PG was degraded: {jobs}");
     // With sds2 in maintenance, sds3 alone cannot hold both replicas of a PG.
     cluster.expect(0, "sds maintenance enter sds2");
     cluster.expect(4, "sds maintenance enter sds1 --protected");

@@ -41,7 +41,11 @@ fn write_numbers(block: &[u8]) -> Result<Vec<u64>, String> {
         let word = u64::from_be_bytes(bytes[..8].try_into().expect("eight bytes"));
         let n = word & (u64::MAX >> 8);
         let is_whole = bytes == sector(writer, n) || (word == 0 && bytes.iter().all(|byte| *byte == 0));
-        if is_whole { Ok(n) } else { Err(format!("sector {writer} is torn or another's: {:?}", &bytes[..16])) }
+        if is_whole {
+            Ok(n)
+        } else {
+            Err(format!("sector {writer} is torn or belongs to another writer: {:?}", &bytes[..16]))
+        }
     };
     block.chunks(SECTOR).enumerate().map(number).collect()
 }
@@ -49,7 +53,7 @@ fn write_numbers(block: &[u8]) -> Result<Vec<u64>, String> {
 #[test]
 fn the_check_of_a_block_finds_what_is_torn_misplaced_or_lost() {
     let whole: Vec<_> = (0..WRITERS).flat_map(|writer| sector(writer, 7 + writer as u64)).collect();
-    assert_eq!(write_numbers(&whole).expect("it is whole")[3], 10);
+    assert_eq!(write_numbers(&whole).expect("the block is intact")[3], 10);
     let mut torn = whole.clone();
     torn[SECTOR..SECTOR + 256].copy_from_slice(&sector(1, 99)[..256]);
     assert!(write_numbers(&torn).is_err());
@@ -70,8 +74,8 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
     cluster.expect(0, "volume map shared sdc2 --wait");
     let over = AtomicBool::new(false);
     let signal = |process: &str, signal| {
-        let pid = cluster.pid(process).and_then(Pid::from_raw).expect("it runs");
-        kill_process(pid, signal).expect("it is ours");
+        let pid = cluster.pid(process).and_then(Pid::from_raw).expect("the process has a pid");
+        kill_process(pid, signal).expect("the signal is sent");
     };
     let written = std::thread::scope(|scope| {
         let write = |writer: usize| {
@@ -101,7 +105,7 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
             signal(process, Signal::CONT);
             let deadline = Instant::now() + TIMEOUT;
             while !cluster.run("status --check", &[]).status.success() {
-                assert!(Instant::now() < deadline, "it is healthy again after {process}");
+                assert!(Instant::now() < deadline, "the cluster is healthy again after {process}");
                 std::thread::sleep(Duration::from_millis(100));
             }
         }
@@ -113,17 +117,17 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
     println!("writes by writer: {written:?}");
     for sdc in [0, 1] {
         let mut block = vec![0; WRITERS * SECTOR];
-        open(&cluster, sdc, "shared").read(0, &mut block).expect("it is served");
+        open(&cluster, sdc, "shared").read(0, &mut block).expect("the read succeeds");
         assert_eq!(write_numbers(&block).expect("whole"), written, "at sdc{}", sdc + 1);
     }
 
     let mut before = open(&cluster, 1, "shared");
     cluster.expect(0, "volume map shared sdc2 --access ro --wait");
     let refused = |disk: &mut NbdClient| matches!(disk.write(0, &[0; 4096], false), Err(NbdError::Request(EPERM)));
-    assert!(refused(&mut before), "also on a connection from before");
+    assert!(refused(&mut before), "a connection opened before the change is read-only too");
     assert!(refused(&mut open(&cluster, 1, "shared")));
     let mut block = vec![0; WRITERS * SECTOR];
     open(&cluster, 1, "shared").read(0, &mut block).expect("reading is allowed");
     assert_eq!(write_numbers(&block).expect("whole"), written);
-    open(&cluster, 0, "shared").write(0, &[0; SECTOR], false).expect("the other one writes on");
+    open(&cluster, 0, "shared").write(0, &[0; SECTOR], false).expect("the other client can still write");
 }

@@ -42,7 +42,7 @@ fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, Sock
     drop(fs::remove_file(dir.join("data/mdms")));
     let starts = cluster.registrations(process);
     let restarted = cluster.start_daemon(process);
-    eventually("it registers again", || (cluster.registrations(process) > starts).then_some(()));
+    eventually("the process registers again", || (cluster.registrations(process) > starts).then_some(()));
     wait_for_json(cluster, "status", |status| status["health"] == "ok");
     (relay, restarted)
 }
@@ -173,7 +173,8 @@ await reserve
 kill -0 $mdm
 "#;
 
-/// Runs a script in network, mount and PID namespaces of its own, so that its addresses, mounts and processes end with it.
+/// Runs a script in network, mount and PID namespaces of its own, so that its addresses, mounts and processes end with
+/// it.
 fn run_isolated(script: &str) {
     const NAMESPACES: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
     if !Command::new("unshare").args(NAMESPACES).args(["ip", "link"]).output().is_ok_and(|it| it.status.success()) {

@@ -37,7 +37,7 @@ impl TraceService for Collector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let mut spans = self.0.lock().expect("nobody panics with it");
+        let mut spans = self.0.lock().expect("the lock is not poisoned");
         for of_process in request.into_inner().resource_spans {
             let attributes = of_process.resource.unwrap_or_default().attributes;
             let instance = attributes.into_iter().find(|attribute| attribute.key == "service.instance.id");
@@ -59,20 +59,22 @@ impl Collector {
         let service = TraceServiceServer::new(collector.clone());
         let (address, listens) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            let runtime = tokio::runtime::Runtime::new().expect("threads can be had");
+            let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
             runtime.block_on(async {
                 let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("some port is free");
-                address.send(listener.local_addr().expect("it is bound")).expect("the test waits for it");
+                address
+                    .send(listener.local_addr().expect("the listener has an address"))
+                    .expect("the test waits for the address");
                 let incoming = pflex_common::net::incoming(listener, &TlsContext::plaintext());
                 tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await
             })
         });
-        (collector, listens.recv().expect("it listens"))
+        (collector, listens.recv().expect("the collector starts"))
     }
 
     /// Returns the processes that journalled a write, according to the most complete trace so far.
     fn journals_of_a_write(&self) -> Option<HashSet<String>> {
-        let spans = self.0.lock().expect("nobody panics with it");
+        let spans = self.0.lock().expect("the lock is not poisoned");
         let mut below: HashMap<_, Vec<_>> = HashMap::new();
         for (process, span) in spans.iter() {
             below.entry((&span.trace_id, &span.parent_span_id)).or_default().push((process, span));
@@ -97,14 +99,14 @@ fn the_trace_of_a_write_reaches_the_journals_of_both_replicas() {
     let cluster = Cluster::start_with(&format!("--mdm 1 --sds 2 --sdc 1 --otlp http://{address}"));
     let mut disk = disk(&cluster);
     for n in 0..WRITES {
-        disk.write(n % 512 * BLOCK, &block(n), false).expect("all is well");
+        disk.write(n % 512 * BLOCK, &block(n), false).expect("the write succeeds");
     }
     let (deadline, both) = (Instant::now() + TIMEOUT, HashSet::from(["sds1".to_owned(), "sds2".to_owned()]));
     while collector.journals_of_a_write().as_ref() != Some(&both) {
         let names: HashSet<_> = collector
             .0
             .lock()
-            .expect("as before")
+            .expect("the write succeeds")
             .iter()
             .map(|(process, span)| (process.clone(), span.name.clone()))
             .collect();

@@ -61,9 +61,9 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
     let to_mdm = Relay::to(mdm, vec![(data(1), second.address()), (data(2), third.address())]);
     cluster.kill("sdc1");
     let config = cluster.dir().join("sdc1/config.toml");
-    let text = std::fs::read_to_string(&config).expect("it has one");
+    let text = std::fs::read_to_string(&config).expect("the client has a configuration");
     let text = text.replace(&mdm.to_string(), &to_mdm.address().to_string());
-    std::fs::write(&config, text).expect("it is ours");
+    std::fs::write(&config, text).expect("the configuration is writable");
     // The remembered MDM address would bypass the relay.
     drop(std::fs::remove_file(cluster.dir().join("sdc1/data/mdms")));
     let _client = cluster.start_daemon("sdc1");
@@ -78,7 +78,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
             let (mut disk, mut longest) = (open(&cluster, 8_015, "near"), Duration::ZERO);
             for stamp in 1.. {
                 let began = Instant::now();
-                disk.write(stamp % 64 * MIB, &block(stamp), false).expect("it reaches everybody");
+                disk.write(stamp % 64 * MIB, &block(stamp), false).expect("the other client reaches every server");
                 longest = longest.max(began.elapsed());
                 if over.load(Ordering::Relaxed) {
                     break;
@@ -111,11 +111,11 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
         wait_for_json(&cluster, "event list", |events| {
             events.as_array().is_some_and(|events| events.iter().any(is_told))
         });
-        assert!(!far.is_finished(), "what waits does not fail");
+        assert!(!far.is_finished(), "stalled IO does not fail");
 
         // One server is reachable again, so every PG has a reachable replica, which becomes its primary.
         third.drop_all_packets(false);
-        let mut disk = far.join().expect("all is written");
+        let mut disk = far.join().expect("the stalled writes complete");
         let began = Instant::now();
         write_all(&mut disk, 300);
         println!("with one server out of reach: {} writes in {:?}", CHUNKS, began.elapsed());
@@ -126,13 +126,13 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
             !chunks.is_empty() && !chunks.iter().any(|chunk| chunk["primary"].to_string().contains("sds2"))
         });
         over.store(true, Ordering::Relaxed);
-        near.join().expect("the other client goes on")
+        near.join().expect("the other client keeps writing")
     });
     println!("the longest write of the other client: {longest:?}");
     let servers = cluster.json("sds list -o json");
     assert!(
         servers.as_array().expect("a list").iter().all(|sds| sds["alive"] == true),
-        "nobody is lost for it: {servers}"
+        "no server is marked down: {servers}"
     );
 
     second.drop_all_packets(false);

@@ -91,7 +91,7 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
         let mut disk = NbdClient::open(address, export, Duration::from_secs(60)).unwrap();
         let mut read = vec![0; written.len()];
         disk.read(0, &mut read).unwrap();
-        assert!(read == written, "what was written is not there");
+        assert!(read == written, "the sample's data does not read back");
         assert_eq!(sample.expect(0, "user list -o name"), users);
         disk
     };

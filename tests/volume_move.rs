@@ -20,12 +20,14 @@ fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> Daemon {
     cluster.expect(0, &format!("pool create other --domain default --copies 1 --pgs 16 --write-policy {policy}"));
     cluster.expect(0, "sds add sds3 --domain default");
     let dir = cluster.dir();
-    let mut text = std::fs::read_to_string(dir.join("sds2/config.toml")).expect("up wrote it").replace("sds2", "sds3");
+    let mut text = std::fs::read_to_string(dir.join("sds2/config.toml"))
+        .expect("`up` wrote the configuration")
+        .replace("sds2", "sds3");
     for port in [9_701, 9_101, 9_201] {
         text = text.replace(&cluster.at(port).to_string(), &cluster.at(port + 1).to_string());
     }
     let mut config: toml::Table = text.parse().expect("TOML");
-    let device = config["device"][0].as_table_mut().expect("it has a device");
+    let device = config["device"][0].as_table_mut().expect("the configuration lists a device");
     device.insert("pool".into(), "other".into());
     device.insert("size_bytes".into(), i64::try_from(device_bytes).expect("small").into());
     std::fs::create_dir_all(dir.join("sds3")).expect("a directory");
@@ -36,7 +38,7 @@ fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> Daemon {
 }
 
 fn mark(disk: &mut NbdClient, stamp: u64) {
-    disk.write(MARK, &block(stamp), false).expect("all is well");
+    disk.write(MARK, &block(stamp), false).expect("the write succeeds");
 }
 
 fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
@@ -55,7 +57,7 @@ fn make_history(cluster: &Cluster) -> NbdClient {
     write_static_data(&mut disk, STATIC_CHUNKS);
     mark(&mut disk, 1);
     cluster.expect(0, "snapshot create demo@a");
-    disk.trim(MARK, 4096).expect("all is well");
+    disk.trim(MARK, 4096).expect("the IO succeeds");
     cluster.expect(0, "snapshot create demo@b");
     cluster.expect(0, "volume clone demo@a copy");
     mark(&mut disk, 3);
@@ -80,7 +82,7 @@ fn a_volume_moves_to_a_writeback_pool_and_back_under_io() {
         for pool in ["other", "default"] {
             mark(&mut disk, 3);
             assert_eq!(cluster.json(&format!("volume move demo --pool {pool} --wait -o json"))["pool"], pool);
-            disk.flush().expect("what the old pool had in memory is durable");
+            disk.flush().expect("writes that the old pool had in memory are durable");
             expect_history(&cluster);
         }
     });
@@ -124,7 +126,7 @@ fn a_move_into_a_full_pool_is_cancelled_and_frees_its_space() {
     drop(third);
     cluster.expect(0, "volume move large --pool other");
     let data = block(1).repeat(256);
-    (0..200).for_each(|chunk| large.write(WRITER_RANGE + chunk * MIB, &data, false).expect("all is well"));
+    (0..200).for_each(|chunk| large.write(WRITER_RANGE + chunk * MIB, &data, false).expect("the write succeeds"));
     write_static_data(&mut large, 200);
     let _third = cluster.start_daemon("sds3");
     let is_cancelled = || cluster.expect(0, "event list -o json").contains("the target pool is out of space");
@@ -133,7 +135,7 @@ fn a_move_into_a_full_pool_is_cancelled_and_frees_its_space() {
     expect_static_data(&mut large, 200);
 
     write_static_data(&mut small, 32);
-    eventually("the room is back", || (moved("small") == Some(0)).then_some(()));
+    eventually("the space is freed", || (moved("small") == Some(0)).then_some(()));
     expect_static_data(&mut small, 32);
 }
 
@@ -146,7 +148,7 @@ fn back_up(cluster: &Cluster) -> String {
 /// Removes the only MDM's store, and restores it from a backup.
 fn restore(cluster: &Cluster, backup: &str) -> Daemon {
     cluster.kill("mdm1");
-    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
+    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("the store is not in use");
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
     cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
     let mdm = cluster.start_daemon("mdm1");

@@ -1,9 +1,9 @@
 //! A writeback pool with real processes: FLUSH and FUA, and the error when every replica has lost its memory (S14).
 //!
 //! SIGKILL discards a process's memory but not the kernel's page cache, so this does not show that flushed data
-//! survives a power loss; the simulator (`sds/src/replication/testing/sim`) and the store's crash tests do. It checks the path
-//! from NBD to the MDM's volatility ids and back: a FLUSH that covers writes from lost memory fails and closes the
-//! export, and every other FLUSH succeeds with the data intact.
+//! survives a power loss; the simulator (`sds/src/replication/testing/sim`) and the store's crash tests do. It checks
+//! the path from NBD to the MDM's volatility ids and back: a FLUSH that covers writes from lost memory fails and closes
+//! the export, and every other FLUSH succeeds with the data intact.
 
 mod kit;
 
@@ -69,7 +69,7 @@ fn wait_until_in_sync(cluster: &Cluster) {
 /// Two servers whose devices are in a writeback pool, with volume `fast` mapped to the client.
 fn start() -> Cluster {
     let cluster = Cluster::start();
-    let client = cluster.json("sdc list -o json")[0]["name"].as_str().expect("it has a name").to_owned();
+    let client = cluster.json("sdc list -o json")[0]["name"].as_str().expect("the client has a name").to_owned();
     cluster.expect(0, &format!("volume unmap demo {client}"));
     cluster.expect(0, "volume delete demo --yes");
     cluster.expect(0, "pool delete default --yes");
@@ -93,7 +93,7 @@ impl Restarted {
     /// Kills all these processes, and then starts them again.
     fn restart(&mut self, cluster: &Cluster, processes: &[&'static str]) {
         for process in processes {
-            let pid = cluster.pid(process).expect("it runs");
+            let pid = cluster.pid(process).expect("the process has a pid");
             cluster.kill(process);
             // Reap the process if this test started it; otherwise wait for it to exit.
             self.0.remove(process);
@@ -118,7 +118,7 @@ fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
     let mut again = Restarted::default();
     let mut writer = disk(&cluster);
     write(&mut writer, 1, false);
-    writer.flush().expect("both copies have it on disk");
+    writer.flush().expect("both replicas flush to disk");
 
     // One replica at a time: the other keeps the writes in memory, so FLUSH succeeds.
     for process in ["sds1", "sds2"] {
@@ -126,7 +126,7 @@ fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
         again.restart(&cluster, &[process]);
         write(&mut writer, 3, false);
         wait_until_in_sync(&cluster);
-        writer.flush().unwrap_or_else(|error| panic!("{process} died, the other copy had all of it: {error}"));
+        writer.flush().unwrap_or_else(|error| panic!("{process} died, but the other replica had every write: {error}"));
         expect(&mut writer, 3);
     }
 
@@ -134,31 +134,31 @@ fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
     write(&mut writer, 4, true);
     again.restart(&cluster, &["sds1", "sds2"]);
     wait_until_in_sync(&cluster);
-    writer.flush().expect("FUA writes owe nothing");
+    writer.flush().expect("FUA writes leave nothing to flush");
     expect(&mut writer, 4);
 
     // Both replicas at once, with unflushed writes: these may be lost, so FLUSH must fail.
     write(&mut writer, 5, false);
     again.restart(&cluster, &["sds1", "sds2"]);
     wait_until_in_sync(&cluster);
-    let said = writer.flush().expect_err("no copy kept the memory these writes were acknowledged in");
+    let said = writer.flush().expect_err("every replica lost these unflushed writes");
     assert!(writer.read(0, &mut [0; BLOCK]).is_err(), "after {said} the export is closed for this connection");
 
     // A new connection starts without unflushed writes.
     let mut writer = disk(&cluster);
     write(&mut writer, 6, false);
-    writer.flush().expect("the present memory is made durable");
+    writer.flush().expect("writes of the new connection are flushed");
     expect(&mut writer, 6);
 
     // The client restarts too. Its next incarnation still knows which volatility ids its unflushed writes depend on.
     write(&mut writer, 7, false);
     again.restart(&cluster, &["sdc1"]);
     let mut writer = disk(&cluster);
-    writer.flush().expect("the servers kept their memory");
+    writer.flush().expect("the servers did not lose unflushed writes");
     expect(&mut writer, 7);
     write(&mut writer, 8, false);
     again.restart(&cluster, &["sdc1", "sds1", "sds2"]);
     wait_until_in_sync(&cluster);
-    disk(&cluster).flush().expect_err("the client's earlier life acknowledged writes in memory that is gone");
-    disk(&cluster).flush().expect("and that was said once");
+    disk(&cluster).flush().expect_err("the client's previous incarnation acknowledged writes that were lost");
+    disk(&cluster).flush().expect("the loss is reported only once");
 }

@@ -192,7 +192,8 @@ fn alternative_name(host: &str) -> Option<SanType> {
     Ia5String::try_from(host.to_ascii_lowercase()).ok().map(SanType::DnsName)
 }
 
-/// rcgen's default is a hash of the public key, which a renewal keeps. Firefox refuses a serial number that its issuer used before.
+/// rcgen's default is a hash of the public key, which a renewal keeps. Firefox refuses a serial number that its issuer
+/// used before.
 fn serial_number() -> SerialNumber {
     SerialNumber::from_slice(&rand::random::<[u8; 16]>())
 }
@@ -206,7 +207,8 @@ fn params(cluster: ClusterId, generation: u32) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.serial_number = Some(serial_number());
-    // Trust in a CA ends when it is dropped. Dates would let a wrong clock at its creation, or a long outage, end the cluster.
+    // Trust in a CA ends when it is dropped. Dates would let a wrong clock at its creation, or a long outage, end the
+    // cluster.
     (params.not_before, params.not_after) = (OffsetDateTime::UNIX_EPOCH, date_time_ymd(9999, 12, 31));
     params
 }
@@ -293,7 +295,8 @@ mod tests {
     #[test]
     fn each_certificate_for_one_key_has_its_own_serial_number() {
         let (signer, key) = signer_and_key();
-        // The serial number is the only field that can differ, and it ends within the first 32 bytes after the outer header.
+        // The serial number is the only field that can differ, and it ends within the first 32 bytes after the outer
+        // header.
         let head =
             || CertificateDer::from_pem_slice(signed(&signer, &key, &[], NOW).as_bytes()).unwrap()[4..36].to_vec();
         assert_ne!(head(), head());

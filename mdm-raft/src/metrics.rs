@@ -47,7 +47,8 @@ pflex_common::instruments! {
     /// Cluster health: 0 is ok, 1 degraded, 2 critical. `pflex cluster status` shows the reasons. Only the leader
     /// exports cluster and pool metrics.
     HEALTH: Gauge = "pflex.cluster.health", "{level}", [];
-    /// Processes of the cluster by kind (`mdm`, `sds`, `sdc`, `mgmt`) and state: `active`, `stale`, `down`, or `never_seen`.
+    /// Processes of the cluster by kind (`mdm`, `sds`, `sdc`, `mgmt`) and state: `active`, `stale`, `down`, or
+    /// `never_seen`.
     COMPONENTS: UpDownCounter = "pflex.cluster.component.count", "{component}", ["pflex.component.kind", "pflex.state"];
     /// Devices by state: `in_service`, `slow` (still in service), or `out_of_service` (down).
     DEVICES: UpDownCounter = "pflex.cluster.device.count", "{device}", ["pflex.state"];

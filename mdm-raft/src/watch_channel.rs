@@ -1,8 +1,8 @@
 //! Reading watch channels without keeping their lock.
 //!
-//! The receivers of tokio and openraft return a read lock, which lives to the end of a `match` or of an arm of `select!`. A thread
-//! that reads the channel again meanwhile queues behind a waiting writer, and the writer waits for the first lock: both stop for
-//! ever. The writer is the Raft thread, so the whole member stops.
+//! The receivers of tokio and openraft return a read lock, which lives to the end of a `match` or of an arm of
+//! `select!`. A thread that reads the channel again meanwhile queues behind a waiting writer, and the writer waits for
+//! the first lock: both stop for ever. The writer is the Raft thread, so the whole member stops.
 //!
 //! Everything here returns copies. The crate's `clippy.toml` forbids the methods that return the lock everywhere else.
 
@@ -56,8 +56,8 @@ impl<T: Clone> Watched<T> {
     }
 }
 
-/// Copies a part out of openraft's metrics. `part` runs under the lock; as a plain function it captures nothing that could take
-/// the lock again.
+/// Copies a part out of openraft's metrics. `part` runs under the lock; as a plain function it captures nothing that
+/// could take the lock again.
 #[expect(clippy::disallowed_methods, reason = "the lock is held only for a copy")]
 pub(crate) fn pick<T: Send + Sync, Part>(metrics: &WatchReceiverOf<TypeConfig, T>, part: fn(&T) -> Part) -> Part {
     part(&metrics.borrow_watched())

@@ -22,7 +22,7 @@ pub(crate) fn state(api_value: &str) -> &str {
     }
 }
 
-/// A part of a whole in percent; 0 of nothing.
+/// Returns `part` as a percentage of `whole`; 0 if `whole` is 0.
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     let percent = u128::from(part) * 100 / u128::from(whole.max(1));
     u64::try_from(percent).unwrap_or(u64::MAX)

@@ -20,7 +20,8 @@ pub(crate) fn for_url(url: &Uri, variable: impl Fn(&str) -> Option<String>) -> O
     [name, "all_proxy"].into_iter().filter_map(read).find_map(|proxy| Proxy::new(proxy.trim()).ok())
 }
 
-/// Whether an entry of `NO_PROXY` covers the host: a domain with its subdomains, an address, a network, or a pattern with `*`.
+/// Whether an entry of `NO_PROXY` covers the host: a domain with its subdomains, an address, a network, or a pattern
+/// with `*`.
 fn matches(entry: &str, host: &str) -> bool {
     if let Some((network, bits)) = entry.split_once('/') {
         return is_in_network(host, network, bits).unwrap_or(false);

@@ -1,6 +1,7 @@
 //! The certificate of the console's port: the operator's if there is one, else the cluster's, else a self-signed one.
 //!
-//! The first start makes the self-signed one. It is kept, so that clients can pin it, and an operator may replace both files.
+//! The first start makes the self-signed one. It is kept, so that clients can pin it, and an operator may replace both
+//! files.
 
 use std::path::Path;
 

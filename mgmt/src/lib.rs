@@ -4,9 +4,9 @@
 //! The console reaches the cluster only by gRPC. Its SQLite file holds user state (sessions, acknowledgements) and
 //! history (alerts, samples).
 //!
-//! Reading order: [`config`], [`daemon`]; without I/O [`formatting`], [`metric_history`], [`alert`]; then [`store`], [`cluster`] (what is
-//! read, and calls for a viewer), [`http_client`], [`notify`], [`login`], [`https_certificate`], [`web`], [`gateway`].
-//! [`api_client`] is for programs that speak to a console.
+//! Reading order: [`config`], [`daemon`]; without I/O [`formatting`], [`metric_history`], [`alert`]; then [`store`],
+//! [`cluster`] (polling, and MDM calls on behalf of a user), [`http_client`], [`notify`], [`login`],
+//! [`https_certificate`], [`web`], [`gateway`]. [`api_client`] is the client of the console's HTTP API.
 
 mod alert;
 mod api_client;

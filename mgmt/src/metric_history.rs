@@ -1,14 +1,14 @@
 //! Metric history and its downsampling; pure. Fine samples are kept for hours, coarse ones for a year.
 //!
-//! A coarse point has the mean of the fine ones and the highest of them, so that a peak is still there when its samples are gone.
+//! A coarse point stores the mean and the maximum of its fine points, so that a peak outlives its samples.
 
 /// A metric whose history is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Metric {
-    /// Requests of applications per second.
+    /// Application requests per second.
     ReadsPerSecond,
     WritesPerSecond,
-    /// Bytes of applications per second.
+    /// Application throughput, in bytes per second.
     ReadBytesPerSecond,
     WrittenBytesPerSecond,
     /// Median (and, below, 99th percentile) request latency, in microseconds.
@@ -81,7 +81,7 @@ pub(crate) const TIERS: [Tier; 3] = [
     Tier { span_s: 3_600, retention_s: 400 * 86_400 },
 ];
 
-/// The finest tier that still has what was `range_s` ago.
+/// Returns the finest tier whose retention covers `range_s`.
 pub(crate) fn tier_for(range_s: u64) -> Tier {
     TIERS.into_iter().find(|tier| tier.retention_s >= range_s).unwrap_or(TIERS[TIERS.len() - 1])
 }
@@ -109,7 +109,8 @@ pub(crate) fn downsample(points: &[Point], span_s: u64) -> Vec<Point> {
 /// Minimum history needed for a forecast.
 const MIN_TREND_S: u64 = 3_600;
 
-/// Seconds until `capacity` is used, if use goes on as between the first and the last point; none if it does not grow.
+/// Forecasts the seconds until `capacity` is used, from the growth between the first and last point; `None` if usage is
+/// not growing.
 pub(crate) fn seconds_until_full(used: &[Point], capacity: f64) -> Option<u64> {
     let (first, last) = (used.first()?, used.last()?);
     let passed_s = last.at_s.saturating_sub(first.at_s);

@@ -50,7 +50,11 @@ async fn a_link_logs_in_once_and_not_from_another_site() {
     let console = console(Some(users())).await;
     let link = format!("/login?code={CODE}");
     let from_elsewhere = console.request("GET", &link, &[("sec-fetch-site", "cross-site")], "").await;
-    assert_eq!((from_elsewhere.status, from_elsewhere.header("set-cookie")), (200, ""), "it only asks");
+    assert_eq!(
+        (from_elsewhere.status, from_elsewhere.header("set-cookie")),
+        (200, ""),
+        "a cross-site link only shows the login form"
+    );
     assert_eq!(console.page(&link, "").await.status, 303);
     assert_eq!(console.page(&link, "").await.status, 401);
 }
@@ -79,8 +83,8 @@ async fn a_change_requires_a_csrf_token_and_a_role() {
 
     let bob = console.login(BOB).await;
     let page = console.page("/alerts", &bob).await;
-    assert!(page.body.contains("&lt;b&gt;bob") && !page.body.contains("<b>bob"), "a name stays text");
-    assert!(!page.body.contains("/do/"), "who may change nothing sees no form for it");
+    assert!(page.body.contains("&lt;b&gt;bob") && !page.body.contains("<b>bob"), "the user name is escaped");
+    assert!(!page.body.contains("/do/"), "a read-only user sees no action form");
     let refused = console.form("/do/alerts/webhook", &bob, &set(&csrf(&page.body))).await;
     assert_eq!(refused.status, 403);
     assert!(refused.body.contains("your role does not allow this"), "{}", refused.body);
@@ -180,7 +184,7 @@ async fn a_disabled_user_is_logged_out_within_seconds_and_cannot_acknowledge() {
     assert_eq!(answer.status, 403, "{}", answer.body);
     let began = std::time::Instant::now();
     while console.page("/", &alice).await.status == 200 {
-        assert!(began.elapsed().as_secs() < 20, "the session goes on");
+        assert!(began.elapsed().as_secs() < 20, "the session is still valid");
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert_eq!(console.page("/", &alice).await.header("location"), "/login?next=%2F");
@@ -290,7 +294,7 @@ async fn two_hundred_viewers_receive_live_updates() {
     for follower in &mut followers {
         let mut head = String::new();
         loop {
-            let line = follower.next_line().await.unwrap().expect("the stream goes on");
+            let line = follower.next_line().await.unwrap().expect("the stream stays open");
             if line == "event: new" {
                 break;
             }

@@ -344,7 +344,7 @@ mod tests {
         #![proptest_config(crate::testing::proptest_config())]
 
         #[test]
-        fn what_is_encoded_is_decoded(epoch: u64, sequence: u64, list: Vec<u32>, flag: bool, text in "[a-z]{0,20}") {
+        fn values_round_trip(epoch: u64, sequence: u64, list: Vec<u32>, flag: bool, text in "[a-z]{0,20}") {
             let version = Version { epoch: Epoch(epoch), sequence: Sequence(sequence) };
             prop_assert_eq!(Version::from_bytes(&version.to_bytes()), Ok(version));
             prop_assert_eq!(Vec::<u32>::from_bytes(&list.to_bytes()), Ok(list));

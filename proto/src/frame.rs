@@ -268,7 +268,7 @@ pub fn encode_frame(kind: FrameKind, request_id: u64, message: &impl Wire, paylo
 }
 
 /// Like [`encode_frame`], but `write_body` appends the body. It receives the header's first 24 bytes with the body
-/// length still zero (the bytes that a MAC covers; see `token::SessionKey`), and the output buffer.
+/// length still zero (the bytes that a MAC covers; see `auth::io_token::SessionKey`), and the output buffer.
 ///
 /// # Panics
 /// As [`encode_frame`].

@@ -49,7 +49,7 @@ mod tests {
             assert_eq!(pg_of(VtreeId(tree), ChunkIndex(chunk), 1024), PgIndex(hash & 1023));
         }
         let spread: std::collections::BTreeSet<_> = (0..1024).map(|c| pg_of(VtreeId(7), ChunkIndex(c), 64)).collect();
-        assert_eq!(spread.len(), 64, "1,024 neighbouring chunks reach all 64 groups");
+        assert_eq!(spread.len(), 64, "1,024 neighbouring chunks reach all 64 PGs");
     }
 
     #[test]

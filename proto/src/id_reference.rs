@@ -1,6 +1,7 @@
 //! How a request names an object by its id: `id:7` in place of the name.
 //!
-//! Ids are never reused, so such a request cannot hit another object that has taken over a name. No name contains a colon.
+//! Ids are never reused, so such a request cannot hit another object that has taken over a name. No name contains a
+//! colon.
 
 const PREFIX: &str = "id:";
 

@@ -1,7 +1,8 @@
 //! The contract between all processes: ids, sizes, frames, tokens, protobuf types. Nothing here does I/O.
 //!
-//! Reading order: [`ids`], [`geometry`], [`history_position`], [`pg`], [`rebuild_policy`], [`codec`], [`frame`], [`data`], [`auth::io_token`],
-//! [`tree`], [`status`], [`dry_run`], [`auth::bearer`], [`auth::join_token`], [`reference`](mod@reference), [`auth::roles`], [`pb`].
+//! Reading order: [`ids`], [`geometry`], [`history_position`], [`pg`], [`rebuild_policy`], [`codec`], [`frame`],
+//! [`data`], [`auth::io_token`], [`tree`], [`status`], [`dry_run`], [`auth::bearer`], [`auth::join_token`],
+//! [`id_reference`], [`auth::roles`], [`pb`].
 
 pub mod auth;
 pub mod codec;

@@ -27,8 +27,8 @@ pub const CLUSTER_ID: &str = "pflex-cluster-id";
 /// The metadata key for the newest cluster generation that the caller has seen. An MDM of an older one refuses the call
 /// (S19).
 pub const CLUSTER_GENERATION: &str = "pflex-cluster-generation";
-/// The metadata key for the caller's history position ([`crate::history_position::HistoryPosition`]). An MDM whose history lacks that
-/// position refuses the call (S18).
+/// The metadata key for the caller's history position ([`crate::history_position::HistoryPosition`]). An MDM whose
+/// history lacks that position refuses the call (S18).
 pub const FOLLOWED: &str = "pflex-followed";
 /// The metadata key for the caller's name, sent with the history position so that a refusal can be attributed.
 pub const CALLER: &str = "pflex-caller";

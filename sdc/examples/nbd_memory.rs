@@ -1,6 +1,7 @@
 //! The NBD server over memory, with the data plane's runtime and nothing behind it: what `make bench-nbd` measures.
 //!
-//! `nbd_memory ADDRESS BYTES [BUSY-POLL-US]` offers one export, `memory`, until it is killed, and prints the address it got.
+//! `nbd_memory ADDRESS BYTES [BUSY-POLL-US]` offers one export, `memory`, until it is killed, and prints the address it
+//! got.
 
 use std::{error::Error, sync::Arc, time::Duration};
 
@@ -22,10 +23,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     if let Some(micros) = busy_poll {
         limits.busy_poll = Duration::from_micros(micros.parse()?);
     }
-    // As many threads as a client takes that was told nothing (`data_threads`).
+    // The default thread count of an SDC (`data_threads`).
     let threads = (std::thread::available_parallelism()?.get() / 2).max(1);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-    // Where a client's connections are accepted: not on the thread that waits here.
+    // Accept connections on the runtime's threads, as an SDC does, not on this one.
     let serving = runtime.spawn({
         let (address, exports) = (address.clone(), MemoryExports::default().with("memory", bytes, false));
         async move {

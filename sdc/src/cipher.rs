@@ -1,8 +1,9 @@
-//! Encrypted volumes: what leaves this process for the cluster is encrypted, and what comes back is decrypted here.
+//! Client-side encryption of volumes: data is encrypted before it is sent to the cluster, and decrypted on return.
 //!
-//! AES-256-XTS over sectors of 512 bytes, numbered from the volume's beginning. A sector that is all zeros in the cluster reads
-//! as zeros: it was never written, or was made so by a TRIM or WRITE_ZEROES, which go through as they are. That a written sector
-//! encrypts to zeros has a probability of 2^-4096. So servers see which sectors hold nothing, and nothing else.
+//! AES-256-XTS over sectors of 512 bytes, numbered from the start of the volume. A sector that is all zeros in the
+//! cluster reads as zeros: it was never written, or was zeroed by a TRIM or WRITE_ZEROES, which pass through unchanged.
+//! A written sector encrypts to zeros with probability 2^-4096. So servers learn which sectors are empty, and nothing
+//! else.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
-//! The storage data client: shows volumes of the cluster as NBD exports.
+//! The storage data client: exposes the cluster's volumes as NBD exports.
 //!
 //! Reading order: [`block`] (the interface between front end and engine), [`nbd`] (the front end: sockets and
-//! protocol), [`engine`] (splitting, routing, sessions, retries), `buffers` (socket buffers for both), [`daemon`] (the
-//! process).
+//! protocol), [`engine`] (splitting, routing, sessions, retries), `socket_buffers` (used by both), `cipher` (volume
+//! encryption), [`daemon`] (the process), [`metrics`].
 
 pub mod block;
 mod cipher;

@@ -80,7 +80,7 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     let read =
         client("qemu-io", &["-f", "raw", "-c", "read -P 5 1000k 3M", "-c", "read -P 0 0 1000k", &unix]).await.unwrap();
     assert!(!read.contains("failed"), "{read}");
-    client("nbdinfo", &[&format!("{nbd}/slow")]).await.expect("a volume of a writeback pool is served like any");
+    client("nbdinfo", &[&format!("{nbd}/slow")]).await.expect("a volume of a writeback pool is served too");
 
     let management: Endpoint = addresses.management.parse().unwrap();
     let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel(&TlsContext::plaintext()));
@@ -128,7 +128,7 @@ async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections
     mdm.map.send_replace(map);
     let ended = tokio::time::Instant::now() + Duration::from_secs(20);
     while mdm.tokens.load(Ordering::Relaxed) == tokens {
-        assert!(tokio::time::Instant::now() < ended, "no newer token: the old one ends where the volume did");
+        assert!(tokio::time::Instant::now() < ended, "no token was requested for the grown volume");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut after = open().await;
@@ -138,7 +138,7 @@ async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections
     }
     assert_eq!(after.size, 2 * before.size);
     assert_eq!(after.write(before.size, b"beyond").await, 0);
-    assert_eq!(before.ask(nbd::READ, 0, before.size, 1).await.error, nbd::EINVAL, "its size is what it was told");
+    assert_eq!(before.ask(nbd::READ, 0, before.size, 1).await.error, nbd::EINVAL, "an open connection keeps its size");
 
     let mut map = cluster_map(&cluster);
     map.revision = 3;

@@ -60,7 +60,7 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     assert!(seen.throttled >= 15 && seen.throttled_us > 2_000_000, "{seen:?}");
     let writes = seen.latencies.iter().find(|latency| latency.of == "write").unwrap();
     assert_eq!(writes.buckets.iter().map(|bucket| bucket.count).sum::<u64>(), 22);
-    assert!(writes.sum_us >= seen.throttled_us, "with the time they were held back");
+    assert!(writes.sum_us >= seen.throttled_us, "latency includes the throttling delay");
 
     // Queue many requests at 1 IOPS; lifting the limit completes them at once.
     limit(2, 1);

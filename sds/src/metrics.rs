@@ -183,6 +183,9 @@ mod tests {
         assert_eq!(value("pflex.sds.journal.blocked", &[]), 3.0);
 
         drop(observer);
-        assert!(REGISTRY.snapshot().value("pflex.sds.io.refused", &["4711"]).is_none(), "a device that is gone");
+        assert!(
+            REGISTRY.snapshot().value("pflex.sds.io.refused", &["4711"]).is_none(),
+            "a removed device has no series"
+        );
     }
 }

@@ -10,7 +10,7 @@ use pflex_proto::pb::{
 use super::{CommandEnv, Target, shared::watch_flags::ViewArgs};
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record},
 };
 
@@ -95,13 +95,13 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     };
     let what = format!("label {} {name}", kind.label());
     let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.clone(), labels };
-    change!(session, &what, PropertiesClient.set_labels(request))?;
+    mdm_write!(session, &what, PropertiesClient.set_labels(request))?;
     env.print(&list(&session, Freshness::Linearizable, kind, &name).await?)
 }
 
 async fn list(session: &Session, fresh: Freshness, kind: EntityKind, name: &str) -> Result<Document, Failure> {
     let request = ListPropertiesRequest { stale: fresh.is_stale(), kind: kind.into(), name: name.to_owned() };
-    let reply = ask!(session, "list labels", fresh, PropertiesClient.list(request))?;
+    let reply = mdm_read!(session, "list labels", fresh, PropertiesClient.list(request))?;
     Ok(Document::List("labels", reply.rows.iter().flat_map(records).collect()))
 }
 

@@ -15,7 +15,7 @@ use pflex_proto::pb::{
 use super::{CommandEnv, Target, shared::name_lookup::list_all};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Document, Record, Value},
 };
 
@@ -93,12 +93,12 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
     let mdms = members
         .into_iter()
         .map(|mdm| process(ComponentKind::Mdm, format!("mdm{}", mdm.id), mdm.addresses, |at| at.api));
-    let servers = ask!(session, "list servers", STALE, AdminClient.list_sds(list_all(STALE)))?.sds;
+    let servers = mdm_read!(session, "list servers", STALE, AdminClient.list_sds(list_all(STALE)))?.sds;
     let servers = servers
         .into_iter()
         .filter_map(|row| row.sds)
         .map(|sds| process(ComponentKind::Sds, sds.name, sds.addresses, |at| at.control));
-    let clients = ask!(session, "list clients", STALE, AdminClient.list_sdcs(list_all(STALE)))?.sdcs;
+    let clients = mdm_read!(session, "list clients", STALE, AdminClient.list_sdcs(list_all(STALE)))?.sdcs;
     let clients = clients
         .into_iter()
         .filter_map(|row| row.sdc)
@@ -116,8 +116,8 @@ async fn request_filter(process: &Process, session: &Session, filter: Option<&st
     };
     // Any member answers these. `Linearizable` only selects the retries that give a slow process more time.
     let forwarded = match filter {
-        Some(_) => ask!(session, &what, Freshness::Linearizable, LogFiltersClient.set(request)),
-        None => ask!(session, &what, Freshness::Linearizable, LogFiltersClient.show(request)),
+        Some(_) => mdm_read!(session, &what, Freshness::Linearizable, LogFiltersClient.set(request)),
+        None => mdm_read!(session, &what, Freshness::Linearizable, LogFiltersClient.show(request)),
     };
     let not_forwarded = match forwarded {
         Ok(reply) if reply.unreachable.is_empty() => return Ok(reply.filter),

@@ -9,7 +9,7 @@ use pflex_proto::pb::{
 use super::{CommandEnv, Target, shared::watch_flags::ViewArgs};
 use crate::{
     error::Failure,
-    mdm_client::{ask, change},
+    mdm_client::{mdm_read, mdm_write},
     output::{Document, Record},
     units::print_note,
 };
@@ -60,7 +60,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 .show(env, async || {
                     let fresh = view.freshness();
                     let request = SettingsRequest { stale: fresh.is_stale() };
-                    Ok(document(&ask!(session, "list settings", fresh, InsightClient.settings(request))?))
+                    Ok(document(&mdm_read!(session, "list settings", fresh, InsightClient.settings(request))?))
                 })
                 .await;
         }
@@ -68,7 +68,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Reset { keys } => keys.into_iter().map(|key| SettingChange { key, value: 0, to_default: true }).collect(),
     };
     let request = ChangeSettingsRequest { request: None, changes };
-    env.print(&document(&change!(session, "change settings", InsightClient.change_settings(request))?))
+    env.print(&document(&mdm_write!(session, "change settings", InsightClient.change_settings(request))?))
 }
 
 fn document(reply: &SettingsReply) -> Document {

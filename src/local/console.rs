@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
 };
 
 /// Startup timeout; the console only opens a small database and a port.
@@ -67,7 +67,7 @@ async fn wait_until_serving(
 /// in.
 async fn with_login_code(address: String, session: &Session) -> String {
     let request = CreateLoginCodeRequest {};
-    match ask!(session, "create a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {
+    match mdm_read!(session, "create a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {
         Ok(reply) => format!("{address}login?code={}", reply.code),
         Err(_) => address,
     }

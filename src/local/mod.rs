@@ -1,7 +1,7 @@
 //! `pflex up` and `pflex down`: a whole cluster on this host, each daemon a process of its own.
 //!
-//! Reading order: [`plan`] (desired state), [`layout`] and [`cluster_file`] (paths, ports and persisted state), [`up`] with
-//! [`configs`], [`child_processes`], [`populate`] and [`contexts`], then [`down`].
+//! Reading order: [`plan`] (desired state), [`layout`] and [`cluster_file`] (paths, ports and persisted state), [`up`]
+//! with [`configs`], [`child_processes`], [`populate`] and [`contexts`], then [`down`].
 //!
 //! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.
 

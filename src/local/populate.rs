@@ -22,7 +22,7 @@ use crate::{
     cli::transfer::nbd,
     daemon_probe::{self, ProbeResult},
     error::{Exit, Failure, one_line},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     units::format_duration,
 };
 
@@ -40,7 +40,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Creates the protection domain.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
     let request = CreateDomainRequest { request: None, name: DOMAIN.to_owned(), if_not_exists: true };
-    change!(session, "create domain default", AdminClient.create_domain(request)).map(drop)
+    mdm_write!(session, "create domain default", AdminClient.create_domain(request)).map(drop)
 }
 
 /// Adds a server to the domain.
@@ -53,14 +53,14 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
         fault_set: String::new(),
         if_not_exists: true,
     };
-    change!(session, &what, AdminClient.create_sds(request)).map(drop)
+    mdm_write!(session, &what, AdminClient.create_sds(request)).map(drop)
 }
 
 /// Adds a client.
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add client {name}");
     let request = CreateSdcRequest { request: None, name, if_not_exists: true };
-    change!(session, &what, AdminClient.create_sdc(request)).map(drop)
+    mdm_write!(session, &what, AdminClient.create_sdc(request)).map(drop)
 }
 
 /// Creates the pool. Its servers already exist, so its placement groups are assigned at once.
@@ -74,7 +74,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), F
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,
     };
-    change!(session, "create pool default", AdminClient.create_pool(request)).map(drop)
+    mdm_write!(session, "create pool default", AdminClient.create_pool(request)).map(drop)
 }
 
 /// Creates the demo volume and maps it to `client`, if given.
@@ -88,7 +88,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         if_not_exists: true,
         wrapped_key: Vec::new(),
     };
-    change!(session, "create volume demo", AdminClient.create_volume(request))?;
+    mdm_write!(session, "create volume demo", AdminClient.create_volume(request))?;
     let Some(sdc) = client else { return Ok(()) };
     let what = format!("map volume demo to {sdc}");
     let request = MapVolumeRequest {
@@ -99,7 +99,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         iops_limit: 0,
         bandwidth_limit: 0,
     };
-    match change!(session, &what, AdminClient.map_volume(request)) {
+    match mdm_write!(session, &what, AdminClient.map_volume(request)) {
         // An earlier, interrupted run got this far.
         Err(failure) if failure.exit() == Exit::Conflict => Ok(()),
         other => other.map(drop),
@@ -109,7 +109,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
 /// Requires authentication from everyone but the OS user who runs the cluster: the host may have other users.
 pub(super) async fn require_authentication(session: &Session) -> Result<(), Failure> {
     let request = SetAccessRequest { request: None, open: false, dry_run: false };
-    change!(session, "secure the cluster", UsersClient.set_access(request)).map(drop)
+    mdm_write!(session, "secure the cluster", UsersClient.set_access(request)).map(drop)
 }
 
 /// A device's id and current incarnation, as its server reports them.
@@ -140,7 +140,7 @@ impl StartupWaiter<'_> {
             self.children.check(self.layout)?;
             let request = ClusterStatusRequest { stale: false };
             let looked =
-                ask!(session, "read the cluster status", Freshness::Linearizable, ClusterClient.status(request));
+                mdm_read!(session, "read the cluster status", Freshness::Linearizable, ClusterClient.status(request));
             match looked {
                 Ok(status) => match good(&status) {
                     Ok(()) => return Ok(status),
@@ -198,7 +198,7 @@ impl StartupWaiter<'_> {
         loop {
             self.children.check(self.layout)?;
             let request = ListRequest { stale: false, name: String::new() };
-            let looked = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
+            let looked = mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
             let missing = match looked {
                 Ok(reply) => {
                     match check_all_serving(&reply.sds, servers).and_then(|()| check_incarnations(&reply.sds, opened)) {
@@ -311,8 +311,9 @@ pub(super) fn check_healthy(status: &ClusterStatus) -> Result<(), String> {
 /// The names of the servers and clients that the cluster has.
 pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
-    let servers = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
-    let clients = ask!(session, "list clients", Freshness::Linearizable, AdminClient.list_sdcs(request))?.sdcs;
+    let servers =
+        mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
+    let clients = mdm_read!(session, "list clients", Freshness::Linearizable, AdminClient.list_sdcs(request))?.sdcs;
     let servers = servers.into_iter().filter_map(|row| Some(row.sds?.name));
     Ok(servers.chain(clients.into_iter().filter_map(|row| Some(row.sdc?.name))).collect())
 }
@@ -321,21 +322,22 @@ pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<St
 /// groups.
 pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
-    let servers = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
+    let servers =
+        mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
     let serving = |domain: u32| {
         let alive =
             servers.iter().filter(|row| row.sds.as_ref().is_some_and(|sds| sds.alive && sds.domain_id == domain));
         alive.filter(|row| !row.devices.is_empty()).count()
     };
-    let pools = ask!(session, "list pools", Freshness::Linearizable, AdminClient.list_pools(request))?.pools;
+    let pools = mdm_read!(session, "list pools", Freshness::Linearizable, AdminClient.list_pools(request))?.pools;
     let is_short = |row: &PoolRow| {
         row.pgs_unassigned > 0 || row.pool.as_ref().is_some_and(|pool| serving(pool.domain_id) < pool.copies as usize)
     };
     Ok(pools.iter().filter(|row| is_short(row)).filter_map(|row| Some(row.pool.as_ref()?.name.clone())).collect())
 }
 
-/// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `short` the pools
-/// that lack servers.
+/// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `undersized_pools`
+/// the pools that lack servers.
 pub(super) fn check_own_health(status: &ClusterStatus, own: &[String], short: &BTreeSet<String>) -> Result<(), String> {
     // "sds s1", "device 3 of sds s1", "sdc c1"
     let others = |object: &str| {

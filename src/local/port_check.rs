@@ -78,8 +78,8 @@ fn is_pid(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// The socket inodes that listen on `port`, from a table of proc(5): local address is the second column, state the fourth,
-/// inode the tenth.
+/// The socket inodes that listen on `port`, from a table of proc(5): local address is the second column, state the
+/// fourth, inode the tenth.
 fn listening_inodes(table: &str, port: u16) -> Vec<String> {
     let suffix = format!(":{port:04X}");
     let inode = |line: &str| {

@@ -1,5 +1,5 @@
-//! How objects are printed. An object describes itself once as a [`Record`]; every format is made from that, so a key is
-//! in all of them or in none, and JSON cannot drift from the table.
+//! How objects are printed. An object describes itself once as a [`Record`]; every format is made from that, so a key
+//! is in all of them or in none, and JSON cannot drift from the table.
 //!
 //! Data goes to stdout and only there. Keys are stable; sizes are bytes and end in `_bytes`, times are RFC 3339 and end
 //! in `_at`, log times are milliseconds and end in `_log_ms`.

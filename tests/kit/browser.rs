@@ -59,7 +59,7 @@ impl Browser {
                 browser.session = format!("{url}/{id}");
                 return browser;
             }
-            assert!(Instant::now() < deadline, "chromedriver makes no session");
+            assert!(Instant::now() < deadline, "chromedriver did not create a session");
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -134,7 +134,7 @@ impl Browser {
             return axe.run(document, {...rules, resultTypes: ['violations']}).then(found => found.violations.flatMap(
             rule => rule.nodes.map(node => `${rule.id}: ${node.target.join(' ')}: ${node.failureSummary}`)))";
         let found = self.script(judge, &[tag]);
-        let found = found.as_array().expect("axe-core ends with a list").iter();
+        let found = found.as_array().expect("axe-core returns a list").iter();
         found.map(|line| line.as_str().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     }
 
@@ -143,7 +143,7 @@ impl Browser {
         self.set_theme(theme);
         let params = json!({"format": "png", "captureBeyondViewport": true});
         let answer = self.send_command("goog/cdp/execute", &json!({"cmd": "Page.captureScreenshot", "params": params}));
-        from_base64(answer["data"].as_str().expect("a picture"))
+        from_base64(answer["data"].as_str().expect("a screenshot"))
     }
 
     fn find(&self, selector: &str) -> String {

@@ -21,8 +21,8 @@ pub(crate) fn encodings(bytes: &[u8]) -> Vec<Vec<u8>> {
 
 /// Whether one of `forms` is in the process's memory.
 pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
-    let memory = File::open(format!("/proc/{pid}/mem")).expect("the right to read the memory of a child");
-    let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("it runs");
+    let memory = File::open(format!("/proc/{pid}/mem")).expect("permission to read a child's memory");
+    let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("the process is running");
     let mut searched = 0_u64;
     let mut found = false;
     for line in maps.lines().filter(|line| line.split(' ').nth(1).is_some_and(|rights| rights.starts_with('r'))) {
@@ -42,7 +42,7 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
 /// Whether one of `forms` is in a file below `dir`. The scan is retried if a file vanishes during it.
 pub(crate) fn in_files(dir: &Path, forms: &[Vec<u8>]) -> bool {
     let mut looks = (0..100).map(|_| scan_dir(dir, forms));
-    looks.find_map(Result::ok).expect("in a hundred looks files vanished each time")
+    looks.find_map(Result::ok).expect("files vanished during each of 100 scans")
 }
 
 fn scan_dir(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
@@ -54,7 +54,7 @@ fn scan_dir(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
             kind if kind.is_file() => {
                 let file = File::open(entry.path())?;
                 let length = file.metadata()?.len();
-                let mut read = |at, buffer: &mut [u8]| file.read_at(buffer, at).expect("it is readable");
+                let mut read = |at, buffer: &mut [u8]| file.read_at(buffer, at).expect("the file is readable");
                 scan_range(0, length, forms, &mut read).1
             }
             // Sockets and symlinks have no content.

@@ -31,7 +31,7 @@ impl Forger {
         device: DeviceId,
         (sdc, process): (SdcId, ProcessId),
     ) -> Self {
-        let stream = TcpStream::connect(at).expect("it listens");
+        let stream = TcpStream::connect(at).expect("the server accepts the connection");
         stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         let mut forger = Self { stream, requests: 0 };
         let peer = Peer::Sdc { sdc, process };
@@ -40,7 +40,7 @@ impl Forger {
         let hello = Hello { oldest: version, newest: version, cluster, device, peer };
         forger.send(FrameKind::Hello, &hello);
         let (header, body) = forger.receive();
-        let reply: HelloReply = header.decode(&body).expect("it takes the greeting");
+        let reply: HelloReply = header.decode(&body).expect("the server accepts the handshake");
         assert_eq!(reply.version, version);
         forger
     }
@@ -70,32 +70,32 @@ impl Forger {
         self.requests += 1;
         let seal = |header: &_, body: &mut Vec<u8>| key.append_with_mac(header, request, body);
         encode_frame_with(kind, self.requests, 0, &mut frame, seal);
-        self.stream.write_all(&frame).expect("it is connected");
+        self.stream.write_all(&frame).expect("the connection is open");
     }
 
     fn send(&mut self, kind: FrameKind, message: &impl Wire) {
         let mut frame = Vec::new();
         self.requests += 1;
         encode_frame(kind, self.requests, message, 0, &mut frame);
-        self.stream.write_all(&frame).expect("it is connected");
+        self.stream.write_all(&frame).expect("the connection is open");
     }
 
     fn receive_reply<T: Wire>(&mut self, expected: FrameKind) -> Result<T, RefusalCode> {
         let (header, body) = self.receive();
         if header.kind == expected {
-            return Ok(header.decode(&body).expect("it decodes"));
+            return Ok(header.decode(&body).expect("the reply decodes"));
         }
-        let refusal: Refusal = header.decode(&body).expect("an answer or a refusal");
+        let refusal: Refusal = header.decode(&body).expect("a reply or a rejection");
         Err(refusal.code)
     }
 
     fn receive(&mut self) -> (FrameHeader, Vec<u8>) {
         let mut raw = [0; HEADER_SIZE];
-        self.stream.read_exact(&mut raw).expect("an answer");
+        self.stream.read_exact(&mut raw).expect("a reply");
         let header = FrameHeader::parse(&raw).expect("a frame");
         let mut body = vec![0; header.body_len as usize];
         self.stream.read_exact(&mut body).expect("a body");
-        header.check_body(&body).expect("a sound body");
+        header.check_body(&body).expect("a valid body");
         (header, body)
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn expect_block(disk: &mut NbdClient, offset: u64, stamp: u64) {
 /// Writes one block in each of `chunks` chunks beyond the background writer's range.
 pub(crate) fn write_static_data(disk: &mut NbdClient, chunks: u64) {
     for n in 0..chunks {
-        disk.write(WRITER_RANGE + n * MIB, &block(n + 1), false).expect("all is well");
+        disk.write(WRITER_RANGE + n * MIB, &block(n + 1), false).expect("the write succeeds");
     }
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn expect_static_data(disk: &mut NbdClient, chunks: u64) {
     }
 }
 
-/// Writes and reads back until `over` is set. Every operation must succeed and every block must match.
+/// Writes and reads back until `stop` is set. Every operation must succeed and every block must match.
 fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk(cluster);
     for n in 1_u64.. {

@@ -1,6 +1,6 @@
 //! A test cluster of real processes on this host, driven only through the command line.
 
-#![allow(dead_code, reason = "each test file uses its part")]
+#![allow(dead_code, reason = "each test file uses only part of the harness")]
 
 pub(crate) mod browser;
 pub(crate) mod byte_search;
@@ -108,7 +108,7 @@ impl Cluster {
         command.env("COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", words.len().to_string());
         let output = command.env("_CLAP_IFS", "\n").env("_CLAP_COMPLETE_COMP_TYPE", "9").output();
         let output = output.expect("the binary runs");
-        assert_eq!(stderr(&output), "", "completion is silent");
+        assert_eq!(stderr(&output), "", "completion writes nothing to stderr");
         let lines = String::from_utf8(output.stdout).expect("names are UTF-8");
         lines.lines().filter(|line| !line.starts_with('-')).map(ToOwned::to_owned).collect()
     }
@@ -137,13 +137,18 @@ impl Cluster {
     pub(crate) fn incarnation(&self, sds: &str) -> u64 {
         let devices: serde_json::Value =
             serde_json::from_str(&self.expect(0, &format!("device list --sds {sds} -o json"))).expect("JSON");
-        devices[0]["incarnation"].as_u64().expect("it has a device")
+        devices[0]["incarnation"].as_u64().expect("the server has a device")
     }
 
     /// Returns how many times a component has registered.
     pub(crate) fn registrations(&self, name: &str) -> u64 {
         let rows: serde_json::Value = serde_json::from_str(&self.expect(0, "health -o json")).expect("JSON");
-        let row = rows.as_array().expect("a list").iter().find(|row| row["name"] == name).expect("it has registered");
+        let row = rows
+            .as_array()
+            .expect("a list")
+            .iter()
+            .find(|row| row["name"] == name)
+            .expect("the component has registered");
         row["registrations"].as_u64().expect("a number")
     }
 
@@ -169,8 +174,8 @@ impl Cluster {
     }
 
     pub(crate) fn signal(&self, process: &str, signal: rustix::process::Signal) {
-        let pid = self.pid(process).and_then(rustix::process::Pid::from_raw).expect("it runs");
-        rustix::process::kill_process(pid, signal).expect("it is ours");
+        let pid = self.pid(process).and_then(rustix::process::Pid::from_raw).expect("the process has a pid");
+        rustix::process::kill_process(pid, signal).expect("the signal is sent");
     }
 }
 

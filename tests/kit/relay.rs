@@ -41,11 +41,15 @@ impl Relay {
     /// Relays from a free port to `target`.
     pub(crate) fn to(target: SocketAddr, renamed: Vec<(SocketAddr, SocketAddr)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let relay = Self { address: listener.local_addr().expect("it listens"), faults: Arc::default() };
+        let relay =
+            Self { address: listener.local_addr().expect("the listener has an address"), faults: Arc::default() };
         // The target's own address is replaced with the relay's, too.
         let renamed = renamed.into_iter().chain([(target, relay.address)]);
         let renamed: AddressRewrites = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
-        assert!(renamed.iter().all(|(from, to)| from.len() == to.len()), "lengths are on the wire: {renamed:?}");
+        assert!(
+            renamed.iter().all(|(from, to)| from.len() == to.len()),
+            "a rewrite must not change message lengths: {renamed:?}"
+        );
         let faults = Arc::clone(&relay.faults);
         // Runs until the test process exits.
         thread::spawn(move || {

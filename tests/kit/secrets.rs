@@ -41,7 +41,8 @@ impl Spy {
             let request = request.clone();
             async move { DiscoveryClient::new(connection).register(request).await }
         };
-        let reply = runtime.block_on(client.read(CallTimeouts::within(TIMEOUT), call)).expect("it registers");
+        let reply =
+            runtime.block_on(client.read(CallTimeouts::within(TIMEOUT), call)).expect("the registration succeeds");
         let cluster = ClusterId::from_slice(&reply.cluster_id).expect("16 bytes");
         Self { runtime, client, id: reply.id, process, cluster }
     }
@@ -52,8 +53,10 @@ impl Spy {
             let request = KeysRequest { sds_id: self.id, process_id: self.process.clone() };
             async move { TokensClient::new(connection).keys(request).await }
         };
-        let reply =
-            self.runtime.block_on(self.client.read(CallTimeouts::within(TIMEOUT), call)).expect("it is registered");
+        let reply = self
+            .runtime
+            .block_on(self.client.read(CallTimeouts::within(TIMEOUT), call))
+            .expect("the server is registered");
         let secret = |key: SecretKey| (key.key_id, key.secret.try_into().expect("32 bytes"));
         reply.keys.into_iter().map(secret).collect()
     }

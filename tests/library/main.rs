@@ -64,7 +64,7 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
     });
     app.at_step("unmap the snapshot", || {
         cluster.expect(0, "volume unmap db@idle app");
-        eventually("the client hears of it", || {
+        eventually("the client learns of the unmap", || {
             (!cluster.expect(0, "sdc stats app").contains("db@idle")).then_some(())
         });
     });

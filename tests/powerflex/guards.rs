@@ -107,7 +107,7 @@ fn the_console_gives_the_warnings_of_the_command_line_and_names_unknown_fields()
 
     let (map, two) = ("volume=demo&client=other&access=read-write", "2 clients may write to volume demo");
     assert!(console.submit("volumes/map", map).contains(two));
-    assert_eq!(clients(), 1, "a person is asked first");
+    assert_eq!(clients(), 1, "a browser user must confirm first");
     assert!(console.submit("volumes/map", &format!("{map}&confirmed=yes")).contains(two));
     assert_eq!(clients(), 2);
     assert!(stderr(&cluster.run("volume map demo other", &[])).contains(two));
@@ -120,7 +120,7 @@ fn the_console_gives_the_warnings_of_the_command_line_and_names_unknown_fields()
     expect_block(&mut attached, 0, 0);
     let open = "sdc1 has volume demo open in 1 connection";
     assert!(console.submit("volumes/unmap", "volume=demo&client=sdc1").contains(open));
-    assert_eq!(clients(), 2, "a person is asked first");
+    assert_eq!(clients(), 2, "a browser user must confirm first");
     console.warns("volumes/unmap", json!({"volume": "demo", "client": "sdc1"}), open);
 
     console.warns("volumes/create", json!({"name": "big", "pool": "default", "size": "20GiB"}), "21 GiB provisioned");

@@ -1,5 +1,5 @@
-//! The PowerFlex API of a real cluster: bad input, roles, faults and statistics. `scripts/test/test-powerflex.sh` runs the
-//! real clients, whose scripts are in this directory.
+//! The PowerFlex API of a real cluster: bad input, roles, faults and statistics. `scripts/test/test-powerflex.sh` runs
+//! the real clients, whose scripts are in this directory.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
@@ -48,7 +48,7 @@ fn logins_follow_the_clusters_users_and_roles() {
 
     // Cinder does not log in again after a 401, so its token and the certificate must survive a console restart.
     api.cluster.kill("mgmt1");
-    eventually("the console ends", || std::net::TcpStream::connect(api.cluster.at(5000)).err());
+    eventually("the console exits", || std::net::TcpStream::connect(api.cluster.at(5000)).err());
     start_console(&api.cluster);
     assert_eq!(api.ids("Volume").len(), 1);
 
@@ -216,7 +216,8 @@ fn snapshots_are_volumes_with_the_data_of_their_moment() {
     let shown = api.object("Volume", &child);
     assert_eq!(json!([shown["volumeType"], shown["ancestorVolumeId"]]), json!(["Snapshot", frozen]));
     ok(api.post_action("Volume", &child, "addMappedSdc", sdc.clone()));
-    let mut export = eventually("it is exported", || NbdClient::open(api.cluster.at(8005), "child", TIMEOUT).ok());
+    let mut export =
+        eventually("the volume is exported", || NbdClient::open(api.cluster.at(8005), "child", TIMEOUT).ok());
     expect_block(&mut export, 0, 1);
     export.write(0, &block(3), true).unwrap();
     for (source, stamp) in [(&child, 3), (&frozen, 1)] {

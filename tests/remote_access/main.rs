@@ -8,7 +8,7 @@ use std::{env::var, process::Command};
 
 fn run(script: &str) {
     if !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
-        return eprintln!("no network namespace can be had here; nothing was tested");
+        return eprintln!("network namespaces are unavailable; nothing was tested");
     }
     let dir = tempfile::tempdir().unwrap();
     let script = format!("{}{script}echo passed", include_str!("setup.sh"));

@@ -38,7 +38,8 @@ impl Chain {
         parts.map(|part| if part.is_whole_chunk { MIB } else { part.data.len() as u64 * BLOCK }).sum()
     }
 
-    /// The least that a replica allocates after a backfill, which packs whole chunks once the first snapshot is deleted.
+    /// The least that a replica allocates after a backfill, which packs whole chunks once the first snapshot is
+    /// deleted.
     pub(crate) fn allocated_if_backfilled(&self) -> u64 {
         let parts = self.layers.iter().flat_map(BTreeMap::values);
         if self.has_first_layer { self.allocated() } else { parts.map(|part| part.data.len() as u64 * BLOCK).sum() }

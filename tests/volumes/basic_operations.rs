@@ -128,7 +128,7 @@ fn test_create_snapshot() {
     refused(&cluster, 4, "snapshot create v@a", "already");
     assert_eq!(cluster.json("snapshot create v@a demo@a --if-not-exists -o json"), group);
     disk.write(0, &block(3), false).unwrap();
-    assert!(NbdClient::open(cluster.at(8005), "v@a", TIMEOUT).is_err(), "it has mappings of its own");
+    assert!(NbdClient::open(cluster.at(8005), "v@a", TIMEOUT).is_err(), "a snapshot does not inherit mappings");
     let mut snapshot = attach(&cluster, "v@a");
     assert!(snapshot.write(0, &block(4), false).is_err());
     expect_block(&mut snapshot, 0, 1);

@@ -1,5 +1,5 @@
-//! The capacity figures of a real cluster agree with a model: unequal servers with tiny devices, three pools, a fault set,
-//! snapshots, trims and a lost server.
+//! The capacity figures of a real cluster agree with a model: unequal servers with tiny devices, three pools, a fault
+//! set, snapshots, trims and a lost server.
 //!
 //! `PFLEX_SEED` chooses other sizes and steps. `mdm-raft/src/state/tests/capacity/` runs many seeds without processes.
 

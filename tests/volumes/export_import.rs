@@ -141,7 +141,7 @@ fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
     // Its input stays open without data.
     let mut hung_up = Running::import(&cluster, "c", &stream);
     hung_up.signal(Signal::HUP);
-    assert_eq!(eventually("it ends", || hung_up.0.try_wait().unwrap()).code(), Some(1));
+    assert_eq!(eventually("the import exits", || hung_up.0.try_wait().unwrap()).code(), Some(1));
     let mut volumes: Vec<_> = cluster.expect(0, "volume list -o name").lines().map(str::to_owned).collect();
     volumes.sort();
     assert_eq!(volumes, ["a", "b", "demo"]);
@@ -174,7 +174,7 @@ fn exports_share_a_mapping_and_a_signal_ends_it() {
     for signal in [Signal::HUP, Signal::INT, Signal::TERM] {
         let mut export = Running::export(&cluster, "", "demo@a");
         export.signal(signal);
-        assert_eq!(eventually("it ends", || export.0.try_wait().unwrap()).code(), Some(1));
+        assert_eq!(eventually("the export exits", || export.0.try_wait().unwrap()).code(), Some(1));
         assert!(!is_mapped(&cluster, "demo@a"), "{signal:?}");
     }
     let (first, under_nohup) =

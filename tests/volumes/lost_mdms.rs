@@ -1,5 +1,5 @@
-//! All MDMs are lost after random volume operations. With an old backup and with none, every volume and snapshot reads back
-//! exactly. `PFLEX_SEED` repeats a sequence.
+//! All MDMs are lost after random volume operations. With an old backup and with none, every volume and snapshot reads
+//! back exactly. `PFLEX_SEED` repeats a sequence.
 
 use std::{collections::BTreeSet, fs};
 

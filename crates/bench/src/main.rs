@@ -1,11 +1,11 @@
 //! `bench-mdm`: generates load on a Raft group of metadata managers, or the same load on etcd.
 //!
-//! It neither starts nor kills processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure. Every
-//! command prints one JSON object on one line.
+//! It neither starts nor kills processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure.
+//! Every command prints one JSON object on one line.
 //!
 //! Reading order: `target` (the operations on either system), `load` (clients that each have one operation in flight),
-//! `latency`, `gap` (the cost of a leader's death), `fill` (many objects), `fleet` (many servers and clients that send
-//! heartbeats and renew tokens).
+//! `latency`, `failover_gap` (the cost of a leader's death), `fill` (many objects), `fleet` (many servers and clients
+//! that send heartbeats and renew tokens).
 
 mod failover_gap;
 mod fill;

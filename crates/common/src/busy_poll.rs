@@ -130,7 +130,7 @@ mod tests {
         let mut busy = BusyPoll::new(MAX_POLL);
         let looked: Vec<_> = (0..5).map(|n| wait(&mut busy, n * 1_000, n * 1_000 + 500)).collect();
         assert_eq!(looked, [100, 100, 100, 0, 0]);
-        assert_eq!(wait(&mut busy, 10_000, 10_050), 0, "slept, and too short for that");
+        assert_eq!(wait(&mut busy, 10_000, 10_050), 0, "the wait slept, and was too short to resume polling");
         assert_eq!(wait(&mut busy, 11_000, 11_050), 50);
     }
 

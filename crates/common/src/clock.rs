@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 pub struct MonotonicTime(Duration);
 
 impl MonotonicTime {
-    /// Now.
+    /// Returns the current time.
     pub fn now() -> Self {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let seconds = u64::try_from(time.tv_sec).expect("time since boot is not negative");
@@ -18,7 +18,7 @@ impl MonotonicTime {
         Self(Duration::new(seconds, nanoseconds))
     }
 
-    /// A made-up time, for tests and simulation.
+    /// Creates an arbitrary time, for tests and simulation.
     pub const fn from_start(since: Duration) -> Self {
         Self(since)
     }
@@ -28,7 +28,7 @@ impl MonotonicTime {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Since boot.
+    /// Returns the time since boot.
     pub const fn since_boot(self) -> Duration {
         self.0
     }
@@ -53,7 +53,7 @@ pub fn rfc3339(ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z")
 }
 
-/// What the wall clock shows, in milliseconds since 1970. For people, and for the expiry of credentials; never for data.
+/// Returns wall-clock milliseconds since 1970. For display and credential expiry; never for ordering data.
 pub fn wall_ms() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)

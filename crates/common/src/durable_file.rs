@@ -41,7 +41,7 @@ impl FileSystemSpace {
     /// Measures the file system that holds `path`.
     ///
     /// # Errors
-    /// The system's.
+    /// Any I/O error.
     pub fn measure(path: &Path) -> io::Result<Self> {
         let stats = rustix::fs::statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
@@ -52,7 +52,7 @@ impl FileSystemSpace {
 /// Makes `path` occupy `bytes` of its file system. Its length stays, so copies of the directory do not grow.
 ///
 /// # Errors
-/// The system's, also where the file system cannot preallocate.
+/// Any I/O error, also if the file system cannot preallocate.
 pub fn preallocate(path: &Path, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes)?)
@@ -60,8 +60,8 @@ pub fn preallocate(path: &Path, bytes: u64) -> io::Result<()> {
 
 /// Replaces `path` with `content`: after a crash it has either all of the old content or all of the new.
 ///
-/// The order: write and sync a temporary file beside it (content before name), rename it over (atomic in POSIX), sync the
-/// directory (the rename itself).
+/// The order: write and sync a temporary file beside it (content before name), rename it over (atomic in POSIX), sync
+/// the directory (the rename itself).
 ///
 /// # Errors
 /// Any of the steps; the old file is intact then.

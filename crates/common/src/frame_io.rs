@@ -18,10 +18,10 @@ const READ_SIZE: usize = 128 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call. A new buffer for each read
 /// would be worse, because frames still in use keep the previous one alive.
 const MIN_READ_SIZE: usize = 16 << 10;
-/// A payload that takes more than one read begins on such a boundary in memory, so that it can go to a disk without a copy.
+/// A payload that spans several reads is aligned to this, so that it can be written to disk without a copy.
 const PAGE_SIZE: usize = 4096;
 
-/// Why no more frames come.
+/// Why reading a frame failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FramesError {
     /// The socket failed.
@@ -226,7 +226,7 @@ impl FrameQueue {
     /// Sends once, as much as the socket takes. Cancel-safe: nothing is lost between calls.
     ///
     /// # Errors
-    /// The socket's.
+    /// Any socket error.
     pub async fn send_some<W: AsyncWrite + Unpin>(&mut self, stream: &mut W) -> io::Result<()> {
         self.seal_heads();
         let mut slices = [IoSlice::new(&[]); MAX_SLICES];
@@ -254,7 +254,7 @@ impl FrameQueue {
     /// Sends everything.
     ///
     /// # Errors
-    /// The socket's.
+    /// Any socket error.
     pub async fn send_all<W: AsyncWrite + Unpin>(&mut self, stream: &mut W) -> io::Result<()> {
         while !self.is_empty() {
             self.send_some(stream).await?;

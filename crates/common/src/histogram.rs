@@ -133,7 +133,7 @@ mod tests {
         assert_eq!((all.count(), all.quantile_us(0.99), all.quantile_us(0.0)), (100, Some(111), Some(111)));
         assert!(
             all.quantile_us(1.0).is_some_and(|most| most >= u64::from(u32::MAX)),
-            "what is too long is the longest"
+            "values beyond the range fall into the last bucket"
         );
         let after = all.since(&before);
         assert_eq!((after.count(), after.sum_us), (1, u64::from(u32::MAX)));

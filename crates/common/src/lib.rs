@@ -1,13 +1,12 @@
 //! Infrastructure shared by all processes, so that components behave alike without depending on each other.
 //!
-//! Reading order: [`clock`], [`durable_file`], [`wal`] (RocksDB recovery after a power loss), [`shutdown`], [`telemetry`],
-//! [`net`] (all sockets), [`frame_io`] (data-plane framing), [`mdm`] (the leader-following client), [`map`] (the cluster
-//! map and its watch), [`registration`] (SDS and SDC registration), [`host`] (host information), [`histogram`]
-//! (latencies), [`tls`] (certificate files), [`certificate`] (identities in certificates), [`busy_poll`] (polling
-//! before sleeping), [`safety_warnings`] (warnings shared by all front ends).
-//!
-//! User input and output: [`input`] (sizes, times and dates), [`input::text_file`] (files as editors save them), [`display::escape`]
-//! (text for terminals and spreadsheets), [`csv`], [`display`] and [`display::size`] (durations, states and sizes).
+//! Reading order:
+//! - Process: [`clock`], [`startup`], [`shutdown`], [`host`], [`busy_poll`], [`telemetry`].
+//! - Disk: [`durable_file`], [`wal`] (RocksDB recovery after a power loss).
+//! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing).
+//! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
+//! - Keys: [`tls`] (certificate files), [`certificate`] (identities in certificates), [`volume_key`].
+//! - Users: [`input`] parses what they type, and [`display`] formats what they read.
 
 pub mod busy_poll;
 pub mod certificate;

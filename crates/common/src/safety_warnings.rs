@@ -1,5 +1,5 @@
-//! Defaults and warnings for changes that are allowed but easily regretted. The command line, the console and its HTTP API all
-//! take them from here, so that none of them is less careful than another. Pure.
+//! Defaults and warnings for changes that are allowed but easily regretted. The command line, the console and its HTTP
+//! API all take them from here, so that none of them is less careful than another. Pure.
 
 use pflex_proto::pb::{Access, PoolRow, Volume};
 

@@ -1,7 +1,7 @@
-//! The moment at which a daemon counts as started: it has accepted its configuration and holds its ports.
+//! The moment at which a daemon counts as started: it has accepted its configuration and bound its ports.
 //!
-//! That is before it has heard from the cluster, on purpose. A host must finish booting while the MDMs are down, and a client that
-//! connects early waits in the listener's queue.
+//! That is deliberately before it has contacted the cluster. A host must finish booting while the MDMs are down, and a
+//! client that connects early waits in the listener's queue.
 
 use std::sync::LazyLock;
 

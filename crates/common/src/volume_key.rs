@@ -1,8 +1,8 @@
 //! Client-held wrapping keys for the data keys of encrypted volumes. Servers never see them.
 //!
-//! A key file has one key of 64 hexadecimal digits on each line, and only its owner can read it. The first key wraps new volume
-//! keys; all of them unwrap. Each volume has a key of its own, which the cluster keeps in wrapped form: nonce (12 bytes), the key
-//! under AES-256-GCM, tag (16 bytes).
+//! A key file has one key of 64 hexadecimal digits on each line, and only its owner can read it. The first key wraps
+//! new volume keys; all of them unwrap. Each volume has a key of its own, which the cluster keeps in wrapped form:
+//! nonce (12 bytes), the key under AES-256-GCM, tag (16 bytes).
 
 use std::{
     fmt, fs, io,

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 /// The certificate subdirectory of a data directory.
 const DIR: &str = "tls";
-/// File with the TLS mode used when the configuration sets none: an [`TlsMode`] name, or [`NONE`].
+/// File with the TLS mode used when the configuration sets none: a [`TlsMode`] name, or [`NONE`].
 const MODE_FILE: &str = "mode";
 const NONE: &str = "none";
 /// File with the next renewal time, in wall-clock milliseconds.
@@ -102,7 +102,7 @@ impl Certificates {
         &self.0
     }
 
-    /// The process's key, made if there is none.
+    /// Loads the process's private key, generating one if there is none.
     pub fn load_or_create_key(&self) -> Result<KeyPair, CertificateError> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
         made.map_err(|error| CertificateError::Io(format!("create {}", self.0.display()), error))?;
@@ -343,7 +343,8 @@ mod tests {
         u64::try_from(date_time_ymd(year, 1, 1).unix_timestamp()).unwrap() * 1_000
     }
 
-    /// A certificate for the key in `certificates` that is valid from 1 January to 1 April of `year`, and is its own CA.
+    /// A certificate for the key in `certificates` that is valid from 1 January to 1 April of `year`, and is its own
+    /// CA.
     fn issued_in(certificates: &Certificates, year: i32) -> pb::Certificates {
         let mut params = CertificateParams::default();
         let member = "pflex://00000000-0000-0000-0000-000000000007/sds/3";

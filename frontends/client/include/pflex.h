@@ -2,9 +2,10 @@
  * SPDX-License-Identifier: Apache-2.0
  *
  * Errors:  a function that returns int returns a negative errno on failure. pflex_last_error() has the text.
- * Threads: every function may be called from any thread, also on the same handle, except that a handle must not be in use
- *          while or after it is closed. None may be called from a signal handler, or in a child that was forked while connected.
- *          If this process dies, such a child keeps the data directory locked until it ends or calls exec.
+ * Threads: every function may be called from any thread, also on the same handle, except that a handle must not be in
+ *          use while or after it is closed. None may be called from a signal handler, or in a child that was forked
+ *          while connected. If this process dies, such a child keeps the data directory locked until it ends or calls
+ *          exec.
  * Memory:  the library accesses the caller's memory only during calls. Buffers need no alignment.
  * ABI:     within libpflex.so.1, functions, operations and flags are only added, and structures do not change.
  */
@@ -72,7 +73,8 @@ int pflex_get_info(pflex_volume *volume, struct pflex_info *info);
  *   -EPERM      the cluster does not allow it
  *   -ENOSPC     the pool stayed full for full_wait_s
  *   -EIO        not done within io_deadline_s, or a flush found that writes were lost
- *   -ESHUTDOWN  the handle is dead: the volume was unmapped, unflushed writes were lost, or the client runs elsewhere now */
+ *   -ESHUTDOWN  the handle is dead: the volume was unmapped, unflushed writes were lost, or the client runs
+ *               elsewhere now */
 int pflex_read(pflex_volume *volume, void *buffer, size_t length, uint64_t offset);
 int pflex_write(pflex_volume *volume, const void *buffer, size_t length, uint64_t offset, uint32_t flags);
 /* Makes all changes durable that were complete before the call. */
@@ -103,7 +105,8 @@ struct pflex_event {
 #define PFLEX_SUBMIT_MORE 1u
 
 /* Starts requests, which run in any order, and returns how many it has started. It stops before one that is invalid or does not
- * fit; if that is the first, it returns its error. -EAGAIN: PFLEX_MAX_DEPTH requests or 256 MiB are outstanding, so poll first. */
+ * fit; if that is the first, it returns its error. -EAGAIN: PFLEX_MAX_DEPTH requests or 256 MiB are outstanding, so
+ * poll first. */
 int pflex_submit(pflex_volume *volume, const struct pflex_request *requests, int count, uint32_t flags);
 
 /* Waits until min requests are complete or the timeout is over, stores up to max events, and returns their number.

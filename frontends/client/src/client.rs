@@ -38,7 +38,7 @@ impl Client {
     /// Starts the threads of the SDC that a configuration file describes. They inherit this thread's signal mask.
     ///
     /// # Errors
-    /// When the configuration is or its certificates are invalid.
+    /// When the configuration or its certificates are invalid.
     pub fn start(config: &Path) -> Result<Connecting, Error> {
         let config = Config::read(config)?;
         prepare_process();

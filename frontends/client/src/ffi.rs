@@ -1,9 +1,9 @@
 //! The C boundary: the functions of `include/pflex.h`, which documents them.
 //!
-//! All unsafe code of the library is here. "The contract" in the SAFETY lines is the header's: a pointer is null, or valid for its
-//! type and count during the call; a handle came from this library and is not closed; the buffer of a submitted read
-//! stays valid until its event is returned. No reference to the caller's memory outlives a call, and no panic leaves
-//! one.
+//! All unsafe code of the library is here. "The contract" in the SAFETY lines is the header's: a pointer is null, or
+//! valid for its type and count during the call; a handle came from this library and is not closed; the buffer of a
+//! submitted read stays valid until its event is returned. No reference to the caller's memory outlives a call, and no
+//! panic leaves one.
 
 #![allow(unsafe_code, reason = "C passes raw pointers")]
 

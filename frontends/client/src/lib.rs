@@ -2,8 +2,8 @@
 //!
 //! The stable interface is the C one, `include/pflex.h`. The Rust types serve it and the ublk server.
 //!
-//! Reading order: `config` and `client` (start and end), `driver` and `spin` (which thread runs the IO, and how it
-//! waits), `request` and `volume` (the IO), `ffi` (the C boundary, and the only unsafe code).
+//! Reading order: `config` and `client` (startup and shutdown), `io_driver` and `busy_poll` (which thread runs the IO,
+//! and how it waits), `request` and `volume` (the IO), `ffi` (the C boundary, and the only unsafe code).
 
 mod busy_poll;
 mod client;

@@ -1,7 +1,8 @@
 //! The loop of one ublk queue.
 //!
-//! One thread fetches requests, runs the IO engine and commits results: the driver accepts a commit only from the thread that
-//! fetched the tag. Each request is committed exactly once, and the thread never sleeps on a commit that the kernel has not seen.
+//! One thread fetches requests, runs the IO engine and commits results: the driver accepts a commit only from the
+//! thread that fetched the tag. Each request is committed exactly once, and the thread never sleeps on a commit that
+//! the kernel has not seen.
 
 use std::{io, os::fd::AsRawFd};
 
@@ -45,9 +46,9 @@ pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Resu
     let descriptor = queue.as_raw_fd();
     #[expect(
         deprecated,
-        reason = "its unsafe successor asks that the descriptor stays open, and `queue` outlives `news`"
+        reason = "its unsafe successor asks that the descriptor stays open, and `queue` outlives `readiness`"
     )]
-    let news = volume.block_on(async { AsyncFd::with_interest(descriptor, Interest::READABLE) })?;
+    let readiness = volume.block_on(async { AsyncFd::with_interest(descriptor, Interest::READABLE) })?;
     while let Some(requests) = queue.exchange()? {
         let mut has_commits = false;
         for (tag, descriptor) in requests {
@@ -64,7 +65,7 @@ pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Resu
             tokio::select! {
                 biased;
                 completions = volume.completions(1, usize::MAX) => io::Result::Ok(completions),
-                ready = news.readable() => {
+                ready = readiness.readable() => {
                     // Clear before the next exchange, so that events arriving after it wake this thread again.
                     ready?.clear_ready();
                     Ok(Vec::new())

@@ -17,7 +17,8 @@ use crate::history::Value;
 
 /// The search gives up beyond this many configurations: a second run is a better use of the memory.
 const MAX_CONFIGURATIONS: usize = 500_000;
-/// Maximum operations in flight on one block: the width of `Configuration::linearized`. Runs have fewer clients than this.
+/// Maximum operations in flight on one block: the width of `Configuration::linearized`. Runs have fewer clients than
+/// this.
 const MAX_IN_FLIGHT: usize = 64;
 
 /// The operations in flight. Each occupies a slot from its invocation to its completion.

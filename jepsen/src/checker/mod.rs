@@ -2,8 +2,8 @@
 //!
 //! [`operations`] pairs invocations with completions, and reports reads that no order can explain: torn blocks and
 //! values that were never written. [`stale_reads`] reports stale reads and lost acknowledged writes, each with the
-//! write that proves it. [`linearizability`] is the full linearizability check. The first two give fast, readable diagnoses of
-//! histories that are not linearizable.
+//! write that proves it. [`linearizability`] is the full linearizability check. The first two give fast, readable
+//! diagnoses of histories that are not linearizable.
 //!
 //! Each block is checked separately, because linearizability is a local property (Herlihy and Wing 1990, theorem 1).
 

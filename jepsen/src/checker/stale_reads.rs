@@ -1,8 +1,8 @@
 //! Finds stale reads and lost writes without a search. A read is stale if an acknowledged write began after the value
 //! read had taken effect, and completed before the read began.
 //!
-//! This catches most violations that [`super::linearizability`] catches, but it does not stop at the first one, and it names the
-//! write that proves each.
+//! This catches most violations that [`super::linearizability`] catches, but it does not stop at the first one, and it
+//! names the write that proves each.
 
 use std::collections::HashMap;
 

@@ -107,9 +107,9 @@ fn writes_side_by_side_end_in_one_order_for_all_readers() {
     script.acknowledge(one);
     script.acknowledge(two);
     script.read(1);
-    assert_eq!(script.findings(), [], "the second to end may have been first");
+    assert_eq!(script.findings(), [], "the write that completed second may be ordered first");
     script.read(2);
-    assert!(script.findings().iter().any(is_not_linearizable), "but not afterwards");
+    assert!(script.findings().iter().any(is_not_linearizable), "the order cannot change once observed");
 }
 
 #[test]
@@ -125,9 +125,9 @@ fn an_unknown_write_takes_effect_late_or_never() {
     script.read(4);
     script.read(2);
     script.read(2);
-    assert_eq!(script.findings(), [], "late is not wrong");
+    assert_eq!(script.findings(), [], "an unknown write may take effect late");
     script.read(4);
-    assert!(script.findings().iter().any(is_not_linearizable), "but it happens once");
+    assert!(script.findings().iter().any(is_not_linearizable), "an unknown write takes effect at most once");
 }
 
 #[test]

@@ -106,13 +106,13 @@ mod tests {
         assert!(Running::find(&pid_file, &config).is_none(), "no pid file");
         let mut child = sleeper(&config);
         fs::write(&pid_file, format!("{}\n", child.id())).unwrap();
-        assert!(Running::find(&pid_file, &dir.path().join("other")).is_none(), "somebody else's number");
+        assert!(Running::find(&pid_file, &dir.path().join("other")).is_none(), "the pid belongs to another process");
         // The command line appears in `/proc` shortly after the spawn.
         let found = std::iter::repeat_with(|| Running::find(&pid_file, &config)).flatten().next().expect("endless");
         assert!(!found.wait(Duration::ZERO).unwrap());
         found.signal(Signal::KILL).unwrap();
         assert!(found.wait(Duration::from_secs(60)).unwrap());
-        assert!(Running::find(&pid_file, &config).is_none(), "dead, though nobody has waited for it");
+        assert!(Running::find(&pid_file, &config).is_none(), "a zombie is not found");
         child.wait().unwrap();
         found.signal(Signal::KILL).unwrap();
     }

@@ -63,13 +63,13 @@ impl Recorder {
     /// # Errors
     /// When the file cannot be written.
     pub fn events(&self) -> io::Result<Vec<Event>> {
-        let mut inner = self.inner.lock().expect("nobody panics while recording");
+        let mut inner = self.inner.lock().expect("no code panics while it holds this lock");
         inner.file.flush()?;
         Ok(inner.events.clone())
     }
 
     fn with<T>(&self, make: impl FnOnce(&mut Inner) -> (What, T)) -> T {
-        let mut inner = self.inner.lock().expect("nobody panics while recording");
+        let mut inner = self.inner.lock().expect("no code panics while it holds this lock");
         let (what, result) = make(&mut inner);
         // Inside the lock, so that times and order agree.
         let at_us = self.started.elapsed().as_micros() as u64;

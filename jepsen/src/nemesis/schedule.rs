@@ -183,8 +183,8 @@ impl Schedule {
                 return self.schedule_fault(Fault::Network(cut), target);
             }
         };
-        // No `PacketAction::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no promise
-        // there.
+        // No `PacketAction::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no
+        // promise there.
         let fate = if self.random.random_bool(0.25) { PacketAction::Refused } else { PacketAction::Dropped };
         self.schedule_fault(Fault::Network(NetworkFault { peers, direction, port, fate }), target)
     }

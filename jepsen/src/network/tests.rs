@@ -34,8 +34,12 @@ struct Peer {
 impl Peer {
     fn start(network: &Network, host: Host) -> Self {
         let mut command = network.command(host, "python3");
-        let mut child =
-            command.args(["-c", PEER]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python3 is there");
+        let mut child = command
+            .args(["-c", PEER])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("python3 is installed");
         let said = BufReader::new(child.stdout.take().expect("piped"));
         let mut peer = Self { child, said };
         assert_eq!(peer.next_line(), "ready");
@@ -44,7 +48,7 @@ impl Peer {
 
     fn send(&mut self, what: &str, to: Host, word: &str) {
         let input = self.child.stdin.as_mut().expect("piped");
-        writeln!(input, "{what} {} {word}", to.address()).expect("it listens");
+        writeln!(input, "{what} {} {word}", to.address()).expect("the peer reads its stdin");
     }
 
     /// Waits for the peer's next line of output.
@@ -68,7 +72,7 @@ fn two_hosts() -> Option<(Network, Peer, Peer)> {
         println!("not tried: {why}");
         return None;
     }
-    let network = Network::create(vec!["a".to_owned(), "b".to_owned()]).expect("it was allowed just now");
+    let network = Network::create(vec!["a".to_owned(), "b".to_owned()]).expect("namespaces are allowed");
     let (a, b) = (Peer::start(&network, A), Peer::start(&network, B));
     Some((network, a, b))
 }
@@ -90,7 +94,7 @@ fn a_cut_direction_lets_nothing_through_until_it_is_healed() {
     assert_eq!(a.next_line(), "connected");
     network.set_rules(&[]).unwrap();
     a.send("send", B, "healed");
-    assert_eq!(b.next_line(), "healed", "what was sent while the link was cut never comes");
+    assert_eq!(b.next_line(), "healed", "packets sent while the link was broken never arrive");
 }
 
 #[test]
@@ -134,7 +138,7 @@ fn nothing_stays_of_a_run_that_ended_or_was_killed() {
     assert!(exists(&namespace));
     drop(network);
     assert!(!exists(&namespace));
-    a.child.wait().expect("what ran there was ended");
+    a.child.wait().expect("the namespace's processes were killed");
     // A namespace left by a run that died together with its guard.
     let killed = network_of_a_dead_run();
     assert!(exists(&killed));

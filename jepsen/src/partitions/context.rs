@@ -105,7 +105,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         Ok(blocks.filter(|block| chunks.contains(&Load::chunk(*block))).collect())
     }
 
-    /// Breaks the links of `cut` for `victims`, and heals all others.
+    /// Breaks the links that the fault names for `victims`, and heals all others.
     pub(super) fn partition(&mut self, victims: &[Process], cut: &NetworkFault) -> Result<(), ClusterError> {
         let names: Vec<_> = victims.iter().map(ToString::to_string).collect();
         self.recorder.fault(cut.describe(&names.join("+")));
@@ -162,7 +162,8 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         self.expect_io_continues_after(1);
     }
 
-    /// Like [`Self::expect_io_continues`], but allows `pauses` times the stall limit: one for each consecutive failover.
+    /// Like [`Self::expect_io_continues`], but allows `pauses` times the stall limit: one for each consecutive
+    /// failover.
     pub(super) fn expect_io_continues_after(&mut self, pauses: u32) {
         let longest = self.measure_stall();
         let limit = self.stall_limit * pauses;

@@ -1,7 +1,7 @@
 //! The snapshot workload: chains of dependent writes run across two volumes and all SDCs, while group snapshots are
 //! taken, read and deleted.
 //!
-//! Each new snapshot is checked for crash consistency (`promise`). It is read again before its deletion and must be
+//! Each new snapshot is checked for crash consistency (`consistency`). It is read again before its deletion and must be
 //! unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create either all
 //! snapshots of the group or none.
 
@@ -77,7 +77,7 @@ impl SnapshotWorkload {
     /// Stops after the snapshot in progress, verifies the remaining snapshots once more, and returns the results.
     pub fn stop(self) -> SnapshotReport {
         self.stop.store(true, Ordering::SeqCst);
-        self.thread.join().expect("a workload that panics is a bug here")
+        self.thread.join().expect("the snapshot workload does not panic")
     }
 }
 
@@ -115,7 +115,9 @@ impl Snapshotter {
     /// inspection.
     fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, judged: &mut usize) -> Result<(), String> {
         let (mut kept, mut retiring) = (Vec::new(), Vec::new());
-        let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| thread.join().expect("a panic is a bug here");
+        let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| {
+            thread.join().expect("deleting a snapshot does not panic")
+        };
         for round in 0_usize.. {
             if let Some(group) = self.take(VOLUMES.map(|volume| format!("{volume}@s{round}")))? {
                 *judged += 1;

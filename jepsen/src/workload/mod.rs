@@ -95,7 +95,7 @@ impl Workload {
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
-            thread.join().expect("a client that panics is a bug here");
+            thread.join().expect("workload clients do not panic");
         }
     }
 }

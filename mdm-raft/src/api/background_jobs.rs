@@ -172,12 +172,12 @@ mod tests {
         };
         let (state, now) = (State::default(), LogTime(7_000));
         let row = |filling| rebuild_row(&state, &job, now, filling);
-        assert_eq!(row(None).eta_ms, Some(6_000), "ten groups took two seconds, and thirty are left");
+        assert_eq!(row(None).eta_ms, Some(6_000), "ten PGs took two seconds, and thirty are left");
         assert_eq!((row(None).bytes_left, row(None).duration_ms), (None, 6_000));
         let filling = Resync { left_bytes: 4_000, bytes_per_second: 500 };
         assert_eq!((row(Some(filling)).eta_ms, row(Some(filling)).bytes_left), (Some(8_000), Some(4_000)));
         let listing = Resync { left_bytes: 0, bytes_per_second: 500 };
-        assert_eq!(row(Some(listing)).eta_ms, Some(6_000), "nobody knows yet how much there is");
+        assert_eq!(row(Some(listing)).eta_ms, Some(6_000), "the remaining bytes are not known yet");
         let waits = Job { state: JobState::Waiting, ..job.clone() };
         assert_eq!(rebuild_row(&state, &waits, now, None).eta_ms, None);
         let done = Job { state: JobState::Done, pgs_left: 0, finished: Some(moment(6_500)), ..job };

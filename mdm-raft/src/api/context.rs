@@ -301,8 +301,9 @@ impl Api {
         self.0.group.leader_term().ok_or_else(|| self.not_leader())
     }
 
-    /// Like [`leading`](Self::leading), but also requires an applied entry of the current term: until then a new leader
-    /// may lack its predecessor's last entries. Use it before a final refusal for something missing from the state.
+    /// Like [`require_leader`](Self::require_leader), but also requires an applied entry of the current term: until
+    /// then a new leader may lack its predecessor's last entries. Use it before a final refusal for something missing
+    /// from the state.
     pub(super) fn require_caught_up_leader(&self) -> Result<(), Status> {
         if self.0.group.has_applied_term(self.require_leader()?) { Ok(()) } else { Err(self.not_leader()) }
     }

@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_passed_deadline_refuses() {
-        assert!(check_deadline().is_ok(), "nobody waits, so nobody is late");
+        assert!(check_deadline().is_ok(), "there is no deadline outside a request");
         DEADLINE.scope(None, async { assert!(check_deadline().is_ok()) }).await;
         let later = Instant::now() + Duration::from_secs(60);
         DEADLINE.scope(Some(later), async { assert!(check_deadline().is_ok()) }).await;

@@ -64,7 +64,8 @@ pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Sta
 ///
 /// # Panics
 ///
-/// If a method is missing from the authorization table in `pflex_proto::auth::roles`. Tests catch this before a release.
+/// If a method is missing from the authorization table in `pflex_proto::auth::roles`. Tests catch this before a
+/// release.
 pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error> {
     let unlisted = roles::unlisted_methods();
     assert!(unlisted.is_empty(), "`pflex_proto::auth::roles` does not say who may call {unlisted:?}");
@@ -118,7 +119,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         RequestMiddleware::new(MapService(api.clone()), api.clone()),
         api.cluster_guard(),
     ));
-    // These pass the gate too, so that nothing on this port answers in plain text when TLS is required.
+    // These pass the middleware too, so that nothing on this port answers in plain text when TLS is required.
     routes.add_service(RequestMiddleware::new(health, api.clone()));
     routes.add_service(RequestMiddleware::new(reflection, api.clone()));
     let real = routes.routes();

@@ -1,7 +1,7 @@
 //! Backup files: the whole state of a cluster as of one moment, readable by later versions.
 //!
 //! ```text
-//! "PFLEXBAK"  format u32                               2 if it has trees or cuts, which older versions cannot read; else 1
+//! "PFLEXBAK"  format u32                               2 if it has trees or snapshot barriers, else 1
 //! block: length u32, kind u8, payload, crc32c u32      1 head, then 2 rows (many), then 3 end
 //! ```
 //! Numbers are little-endian, and `length` is the payload's length. A block's checksum also covers its sequence number
@@ -101,7 +101,7 @@ mod tests {
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 0x10;
-            assert!(read(&changed).is_err(), "byte {at} changed unseen");
+            assert!(read(&changed).is_err(), "a change of byte {at} was not detected");
         }
     }
 
@@ -111,7 +111,7 @@ mod tests {
         for length in 0..bytes.len() {
             let error = read(&bytes[..length]).unwrap_err();
             let said = matches!(error, BackupError::Truncated { at } if at <= length as u64);
-            assert!(said, "cut at {length}: {error}");
+            assert!(said, "truncated at {length}: {error}");
         }
         let longer = [bytes.as_slice(), b"x"].concat();
         assert!(matches!(read(&longer), Err(BackupError::Damaged { .. })));
@@ -142,11 +142,7 @@ mod tests {
     fn another_file_and_a_newer_format_are_told_apart() {
         assert!(matches!(read(b"PK\x03\x04 a zip file"), Err(BackupError::NotABackup)));
         let (mut bytes, _) = file();
-        assert_eq!(
-            (bytes[8], file_of(true).0[8]),
-            (1, 2),
-            "older versions read what they know, and say what they do not"
-        );
+        assert_eq!((bytes[8], file_of(true).0[8]), (1, 2), "only a backup with layers has the newer format");
         assert!(read(&file_of(true).0).is_ok());
         bytes[8] = 3;
         assert!(matches!(read(&bytes), Err(BackupError::NewerFormat { found: 3, known: 2 })));

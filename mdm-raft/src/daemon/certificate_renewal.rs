@@ -1,7 +1,8 @@
 //! An MDM signs its own certificate when that is expired or not valid yet.
 //!
-//! Every other certificate comes from the leader, but MDMs without valid certificates cannot elect one. Each MDM has the CA's key
-//! in its state, so this grants nothing new. The state may be stale: peers still refuse a removed MDM and a dropped CA.
+//! Every other certificate comes from the leader, but MDMs without valid certificates cannot elect one. Each MDM has
+//! the CA's key in its state, so this grants nothing new. The state may be stale: peers still refuse a removed MDM and
+//! a dropped CA.
 
 use std::{path::Path, time::Duration};
 

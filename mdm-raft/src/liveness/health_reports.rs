@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(status_at(&mut board, at(72), 1), (Status::Active, true));
         assert_eq!(status_at(&mut board, at(102), 1), (Status::Stale, true));
         board.reset(at(103));
-        assert_eq!(status_at(&mut board, at(104), 1), (Status::Active, false), "grace, and no news");
+        assert_eq!(status_at(&mut board, at(104), 1), (Status::Active, false), "a new term restarts the timer");
     }
 
     #[test]

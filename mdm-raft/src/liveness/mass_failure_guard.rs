@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(guard.detect(now, TIMEOUT, &ids([]), &ids(1..=4)), None);
         assert_eq!(guard.detect(now, TIMEOUT, &ids([1, 2]), &ids(1..=4)), None);
         assert_eq!(guard.detect(now, TIMEOUT, &ids([1, 2, 3]), &ids(1..=4)), Some(MassFailure { silent: 3, total: 4 }));
-        assert_eq!(guard.detect(now, TIMEOUT, &ids([1]), &ids(1..=4)), None, "2 and 3 are heard again");
+        assert_eq!(guard.detect(now, TIMEOUT, &ids([1]), &ids(1..=4)), None, "heartbeats of 2 and 3 resumed");
     }
 
     #[test]

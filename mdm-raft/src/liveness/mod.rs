@@ -1,9 +1,9 @@
 //! Failure detection on the leader, based on heartbeats (S23). This is soft state: a new leader starts from scratch.
 //!
 //! Reading order: `tracker` (pure: heartbeats and verdicts per SDS), `device_state` (the same per device),
-//! `mass_failure_guard` (the mass-failure guard, S23), `shared_tracker` (the tracker behind its lock), `slow_disks`
-//! (slow disk detection), `health_reports` (the separate 10 s health reports), `clock_skew` (wall clock skew),
-//! `progress_timers` and `stall` (stall detection).
+//! `mass_failure_guard` (S23), `shared_tracker` (the tracker behind its lock), `slow_disks` (slow disk detection),
+//! `health_reports` (the separate 10 s health reports), `clock_skew` (wall clock skew), `progress_timers` and `stall`
+//! (stall detection).
 //!
 //! This module takes no action: `reconciler` turns its findings into commands.
 

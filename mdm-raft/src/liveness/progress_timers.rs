@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// Followers of a growing sequence: map revisions, or log entries.
 ///
-/// A follower is timed against the newest position at the moment it fell behind. One that is always a little behind a busy
-/// cluster keeps reaching its target; one that stands still, or crawls, does not.
+/// A follower is timed against the newest position at the moment it fell behind. One that is always a little behind a
+/// busy cluster keeps reaching its target; one that stands still, or crawls, does not.
 #[derive(Debug)]
 pub(crate) struct Lag<K> {
     /// The position that each follower has to reach, and when that target was set.
@@ -89,7 +89,11 @@ mod tests {
         }
         assert_eq!(behind, [("trails", 6_950, s(0)), ("stops", 900, s(59)), ("crawls", 60, s(59))]);
         assert_eq!(lag.observe(s(61), 7_000, [("stops", 7_000)]), []);
-        assert_eq!(lag.observe(s(62), 7_001, [("crawls", 62)]), [("crawls", 62, s(0))], "it was away in between");
+        assert_eq!(
+            lag.observe(s(62), 7_001, [("crawls", 62)]),
+            [("crawls", 62, s(0))],
+            "its timer restarts after an absence"
+        );
     }
 
     #[test]

@@ -163,12 +163,12 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(pool.window(&slow), []);
             assert_eq!(pool.window(&slow), []);
-            assert_eq!(pool.window(&well), [], "two in a row are a checkpoint");
+            assert_eq!(pool.window(&well), [], "two slow windows are not enough");
         }
         assert_eq!((pool.window(&slow), pool.window(&slow)), (vec![], vec![]));
         let why = "its average disk latency is 25.0 ms, against 0.8 ms for its peers";
         assert_eq!(pool.window(&slow), [(DeviceId(3), Some(why.to_owned()))]);
-        assert_eq!(pool.window(&slow), [], "said once");
+        assert_eq!(pool.window(&slow), [], "reported only once");
         assert_eq!((pool.window(&well), pool.window(&slow)), (vec![], vec![]));
         assert_eq!((pool.window(&well), pool.window(&well)), (vec![], vec![]));
         assert_eq!(pool.window(&well), [(DeviceId(3), None)]);
@@ -182,10 +182,10 @@ mod tests {
         assert_eq!(found.len(), 1);
         let idle = [(100, 800), (100, 900), (2, 25_000), (100, 700)];
         assert!((1..EXPIRY_WINDOWS).all(|_| pool.window(&idle).is_empty()));
-        assert_eq!(pool.window(&idle), [(DeviceId(3), None)], "ten minutes of nothing");
+        assert_eq!(pool.window(&idle), [(DeviceId(3), None)], "the finding expires after ten idle minutes");
         // The whole pool is idle.
         let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
-        assert_eq!(found.len(), 1, "found anew");
+        assert_eq!(found.len(), 1, "detected again");
         assert_eq!((0..EXPIRY_WINDOWS).flat_map(|_| pool.window(&[])).collect::<Vec<_>>(), [(DeviceId(3), None)]);
     }
 
@@ -199,13 +199,16 @@ mod tests {
             assert!((0..9).all(|_| pool.window(&means).is_empty()), "{means:?}");
         }
         let mut two = Pool::with_disks(2);
-        assert!((0..9).all(|_| two.window(&[(100, 500), (100, 90_000)]).is_empty()), "which of them is it?");
+        assert!(
+            (0..9).all(|_| two.window(&[(100, 500), (100, 90_000)]).is_empty()),
+            "one peer is too few to compare with"
+        );
         let mut pool = Pool::with_disks(4);
         for life in 2..9 {
             let disk = pool.disks.get_mut(&DeviceId(3)).unwrap();
             *disk = DiskLatency { incarnation: Incarnation(life), ios: 0, us: 0 };
             let slow = [(100, 800), (100, 900), (30, 90_000), (100, 700)];
-            assert_eq!(pool.window(&slow), [], "its counters began anew");
+            assert_eq!(pool.window(&slow), [], "a new incarnation resets the counters");
         }
     }
 }

@@ -100,7 +100,7 @@ impl PrimaryShares {
     }
 
     fn primary_count(&self, device: DeviceId) -> u32 {
-        self.primary_of.get(&device).map_or(0, |replica_sets| replica_sets.len() as u32)
+        self.primary_of.get(&device).map_or(0, |pgs| pgs.len() as u32)
     }
 
     /// Returns the device's share, rounded down and up.
@@ -112,8 +112,8 @@ impl PrimaryShares {
     /// Whether a device is off its share by more than one, or has no primary role although it is owed one.
     fn is_uneven(&self) -> bool {
         self.owed.keys().any(|device| {
-            let (shares, (low, high)) = (self.primary_count(*device), self.share(*device));
-            shares > high + 1 || shares + 1 < low || (shares == 0 && low > 0)
+            let (primaries, (low, high)) = (self.primary_count(*device), self.share(*device));
+            primaries > high + 1 || primaries + 1 < low || (primaries == 0 && low > 0)
         })
     }
 
@@ -122,11 +122,11 @@ impl PrimaryShares {
     fn next_path(&self, replica_sets: &[ReplicaSet]) -> Option<Vec<(usize, DeviceId)>> {
         let mut able = Vec::new();
         for device in self.owed.keys().copied() {
-            let (shares, (low, high)) = (self.primary_count(device), self.share(device));
-            if shares > high {
+            let (primaries, (low, high)) = (self.primary_count(device), self.share(device));
+            if primaries > high {
                 return self.path(replica_sets, &[device], |to| self.primary_count(to) < self.share(to).1);
             }
-            if shares > low {
+            if primaries > low {
                 able.push(device);
             }
         }
@@ -202,15 +202,19 @@ mod tests {
             let at = now[group].iter().position(|device| *device == to).unwrap();
             now[group].swap(0, at);
         }
-        assert_eq!(balance_primaries(&now, 100), [], "and then it is quiet");
+        assert_eq!(balance_primaries(&now, 100), [], "the result is stable");
     }
 
     #[test]
     fn an_imbalance_of_one_stays_and_ineligible_devices_get_no_primaries() {
         assert_eq!(balance_primaries(&replica_sets(&[&[1, 2], &[1, 2], &[2, 1], &[1, 2]]), 100), []);
-        assert_eq!(balance_primaries(&replica_sets(&[&[1], &[1], &[1], &[2]]), 100), [], "nobody else may");
+        assert_eq!(
+            balance_primaries(&replica_sets(&[&[1], &[1], &[1], &[2]]), 100),
+            [],
+            "no other replica is eligible"
+        );
         let given = balance_primaries(&replica_sets(&[&[1, 2], &[1, 2]]), 100);
-        assert_eq!(given.len(), 1, "who leads nothing and is owed something gets it");
+        assert_eq!(given.len(), 1, "a device without primaries gets its share");
     }
 
     #[test]
@@ -234,11 +238,11 @@ mod tests {
                     break;
                 }
                 for (group, to) in given {
-                    let at = now[group].iter().position(|device| *device == to).expect("only copies lead");
+                    let at = now[group].iter().position(|device| *device == to).expect("a primary must hold a replica");
                     now[group].swap(0, at);
                 }
                 polls += 1;
-                assert!(polls <= now.len(), "seed {seed}: it goes on and on");
+                assert!(polls <= now.len(), "seed {seed}: the balancing does not converge");
             }
             let shares = PrimaryShares::from_current(&now);
             assert!(!shares.is_uneven(), "seed {seed}");

@@ -24,8 +24,8 @@ pub struct UnreachableCount {
 /// Unreachability by device. All clients reach a device that has no entry.
 pub type UnreachableCounts = BTreeMap<DeviceId, UnreachableCount>;
 
-/// Plans about `max_moves` primary changes, as (PG index, new primary). Each PG lists its current primary first, then the
-/// replicas eligible to take over.
+/// Plans about `max_moves` primary changes, as (PG index, new primary). Each PG lists its current primary first, then
+/// the replicas eligible to take over.
 pub fn reachable_primaries(
     replica_sets: &[ReplicaSet],
     unreachable: &UnreachableCounts,
@@ -89,7 +89,7 @@ mod tests {
                 replica_sets[at].swap(0, place);
             }
         }
-        panic!("it never ends")
+        panic!("the moves do not converge")
     }
 
     /// Three devices; each pair shares two PGs.
@@ -111,13 +111,17 @@ mod tests {
         assert_eq!(
             reachable_primaries(&groups, &unreachable_counts(&[(1, 1), (2, 1), (3, 1)]), 9),
             [],
-            "it reaches nobody: its card"
+            "a client that reaches no server moves no primary"
         );
         let again = UnreachableCounts::from([
             (DeviceId(2), UnreachableCount { now: 1, recently: 0 }),
             (DeviceId(3), UnreachableCount { now: 0, recently: 1 }),
         ]);
-        assert_eq!(reachable_primaries(&groups, &again, 9), [(2, DeviceId(3))], "who was missed is better than who is");
+        assert_eq!(
+            reachable_primaries(&groups, &again, 9),
+            [(2, DeviceId(3))],
+            "a recently unreachable device is preferred to an unreachable one"
+        );
     }
 
     #[test]
@@ -125,11 +129,11 @@ mod tests {
         let mut groups = replica_sets(PAIRS);
         assert_eq!(converge(&mut groups, &unreachable_counts(&[(1, 1), (2, 1)])), 2, "away from both to device 3");
         assert!(groups.iter().all(|group| group[0] == DeviceId(3) || !group.contains(&DeviceId(3))));
-        assert_eq!(groups[0][0], DeviceId(1), "one of the two waits whoever leads these");
+        assert_eq!(groups[0][0], DeviceId(1), "either primary is unreachable for one client");
         assert_eq!(
             converge(&mut groups, &unreachable_counts(&[(1, 1), (2, 2)])),
             1,
-            "and with two against one, the one does"
+            "the device that fewer clients miss becomes primary"
         );
         assert_eq!(groups[1][0], DeviceId(1));
     }
@@ -141,6 +145,6 @@ mod tests {
             (0..12_u32).map(|n| (0..3).map(|copy| DeviceId((n + copy) % 4 + 1)).collect()).collect();
         converge(&mut replica_sets, &unreachable_counts(&[(2, 1), (3, 1), (4, 1)]));
         let led = replica_sets.iter().filter(|group| group[0] == DeviceId(1)).count();
-        assert_eq!(led, 6, "of nine that it could lead");
+        assert_eq!(led, 6, "out of its nine replicas");
     }
 }

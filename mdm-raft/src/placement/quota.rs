@@ -96,7 +96,7 @@ fn apportion(
                 left -= 1;
             }
         }
-        debug_assert!(left < before, "there are enough domains for every copy");
+        debug_assert!(left < before, "there are enough fault domains for every replica");
         if left == before {
             return;
         }

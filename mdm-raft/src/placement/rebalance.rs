@@ -20,7 +20,8 @@ pub struct Move {
     pub to: DeviceId,
 }
 
-/// Returns the moves that bring `replica_sets` to the quotas of `candidates`. Devices that are not candidates are emptied.
+/// Returns the moves that bring `replica_sets` to the quotas of `candidates`. Devices that are not candidates are
+/// emptied.
 ///
 /// Returns `None` if there are fewer fault domains than `copies`. Deterministic.
 pub fn rebalance(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate]) -> Option<Vec<Move>> {
@@ -196,8 +197,8 @@ impl<'a> Planner<'a> {
             path.push(step);
             at = step.from;
         }
-        let replica_sets: BTreeSet<usize> = path.iter().map(|step| step.pg).collect();
-        (replica_sets.len() == path.len()).then_some(path)
+        let pgs: BTreeSet<usize> = path.iter().map(|step| step.pg).collect();
+        (pgs.len() == path.len()).then_some(path)
     }
 
     fn apply(&mut self, step: Move) {

@@ -120,7 +120,7 @@ mod tests {
             assert!(moves * 10 <= found.min_moves * 12, "seed {seed}: {moves} moves, least {}", found.min_moves);
             assert!(found.imbalance_after <= found.imbalance_before, "seed {seed}: {found:?}");
             let steps: std::collections::BTreeSet<_> = found.moves.iter().map(|step| (step.pg, step.from)).collect();
-            assert_eq!(steps.len(), found.moves.len(), "seed {seed}: a copy moves once");
+            assert_eq!(steps.len(), found.moves.len(), "seed {seed}: a replica moves once");
         }
     }
 }

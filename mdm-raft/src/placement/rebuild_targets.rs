@@ -23,8 +23,8 @@ pub struct DisplacedReplica {
 }
 
 /// Returns a move for each lost replica that has an allowed target, at most one per PG; later calls handle the others.
-/// `domains` must cover all devices in `replica_sets`, including non-candidates, because a lost replica occupies its fault
-/// domain until it is moved.
+/// `domains` must cover all devices in `replica_sets`, including non-candidates, because a lost replica occupies its
+/// fault domain until it is moved.
 pub fn choose_targets(
     pool: PoolId,
     replica_sets: &[ReplicaSet],
@@ -54,8 +54,8 @@ pub fn choose_targets(
             table.assign(&needs, at, best);
         }
     }
-    let target_of = |(need, target_of): (&TargetRequest, &Option<usize>)| {
-        let to = table.devices[(*target_of)?].device;
+    let target_of = |(need, target): (&TargetRequest, &Option<usize>)| {
+        let to = table.devices[(*target)?].device;
         Some(Move { pg: need.replica.pg, from: need.replica.from, to })
     };
     let mut moves: Vec<Move> = needs.iter().zip(&table.targets).filter_map(target_of).collect();
@@ -95,7 +95,7 @@ impl Planner {
         devices.sort_by_key(|candidate| candidate.device);
         devices.dedup_by_key(|candidate| candidate.device);
         let index_of: BTreeMap<DeviceId, usize> =
-            devices.iter().enumerate().map(|(index_of, c)| (c.device, index_of)).collect();
+            devices.iter().enumerate().map(|(index, c)| (c.device, index)).collect();
         let n = devices.len();
         let (mut load, mut shared_pgs) = (vec![0; n], vec![0; n * n]);
         for group in replica_sets {

@@ -64,10 +64,10 @@ impl DegradedPool {
         let mut seen = BTreeSet::new();
         for step in plan {
             if !displaced.contains(&DisplacedReplica { pg: step.pg, from: step.from }) {
-                return Some(format!("{step:?} is of a copy that was not lost"));
+                return Some(format!("{step:?} moves a replica that was not lost"));
             }
             if !seen.insert(step.pg) {
-                return Some(format!("{step:?} is the second of its group"));
+                return Some(format!("{step:?} is the second move of its PG"));
             }
             if !self.is_alive(step.to) {
                 return Some(format!("{step:?} goes to a lost device"));
@@ -75,7 +75,7 @@ impl DegradedPool {
             let others = self.replica_sets[step.pg].iter().filter(|device| **device != step.from);
             let domain = self.domains[&step.to];
             if others.map(|device| self.domains[device]).any(|other| other == domain) {
-                return Some(format!("{step:?} puts two copies in one fault domain"));
+                return Some(format!("{step:?} puts two replicas in one fault domain"));
             }
         }
         None
@@ -102,11 +102,11 @@ fn only_lost_replicas_move_and_each_gets_a_separate_fault_domain() {
         for orphan in degraded.displaced_replicas() {
             let others = degraded.replica_sets[orphan.pg].iter().filter(|device| **device != orphan.from);
             let taken: BTreeSet<FaultDomain> = others.map(|device| degraded.domains[device]).collect();
-            assert!(free.is_subset(&taken), "seed {seed}: {orphan:?} could have had a home");
+            assert!(free.is_subset(&taken), "seed {seed}: {orphan:?} had a possible target");
         }
         healed += u32::from(degraded.displaced_replicas().is_empty());
     }
-    assert!(healed > 0 || pflex_proto::testing::seed_from_env().is_some(), "no cluster was ever whole again");
+    assert!(healed > 0 || pflex_proto::testing::seed_from_env().is_some(), "no pool was ever fully rebuilt");
 }
 
 /// No device gets much more than its quota if the remaining fault domains exceed the replica count by two or more,

@@ -70,7 +70,7 @@ fn every_other_server_helps_to_rebuild_one_also_where_sizes_differ() {
             let n = f64::from(peers.get(&other.device).copied().unwrap_or(0));
             assert!(
                 n > fair * 0.5 - 4.0 && n < fair * 1.5 + 4.0,
-                "{} shares {n} groups with {}, fair {fair:.1}",
+                "{} shares {n} PGs with {}, fair {fair:.1}",
                 lost.device,
                 other.device
             );
@@ -112,7 +112,7 @@ fn random_clusters_keep_replicas_apart_and_shares_fair() {
         let by_id: BTreeMap<_, _> = devices.iter().map(|c| (c.device, c)).collect();
         for group in &groups {
             let domains: BTreeSet<_> = group.iter().map(|d| by_id[d].domain).collect();
-            assert_eq!(domains.len(), copies, "seed {seed}: two copies in one fault domain: {group:?}");
+            assert_eq!(domains.len(), copies, "seed {seed}: two replicas in one fault domain: {group:?}");
         }
         // With one replica, fault domains impose no limit, so shares follow capacity up to rounding.
         if copies == 1 {
@@ -125,7 +125,7 @@ fn random_clusters_keep_replicas_apart_and_shares_fair() {
     }
 }
 
-/// Servers of mixed sizes, one device each, some of them in racks.
+/// Servers of mixed sizes with one device each, sometimes in fault sets.
 pub(super) fn servers(rng: &mut rand_chacha::ChaCha8Rng, count: u32) -> Vec<Candidate> {
     let racks = rng.random_bool(0.3) && count >= 12;
     (1..=count)
@@ -167,7 +167,7 @@ pub(super) fn moved(groups: &[ReplicaSet], moves: &[Move]) -> Vec<ReplicaSet> {
     let mut groups = groups.to_vec();
     for step in moves {
         let copy = groups[step.pg].iter_mut().find(|device| **device == step.from);
-        *copy.expect("a move is of a copy that is there") = step.to;
+        *copy.expect("a move starts at an existing replica") = step.to;
     }
     groups
 }
@@ -202,7 +202,7 @@ fn shares_follow_capacity_from_3_to_512_servers() {
             let (held, led) = (share(&placed, Clone::clone), share(&placed, |group| vec![group[0]]));
             for (device, held) in held {
                 let (led, fair) = (led.get(&device).copied().unwrap_or(0), f64::from(held) / copies as f64);
-                assert!((f64::from(led) - fair).abs() < 1.0, "seed {seed}: {device} leads {led} of {held}");
+                assert!((f64::from(led) - fair).abs() < 1.0, "seed {seed}: {device} is primary for {led} of {held}");
             }
         }
     }

@@ -185,10 +185,13 @@ mod tests {
         for bit in 0..record.len() * 8 {
             let mut bad = record.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(unseal::<pb::LogId>(b"k", &bad).is_err(), "bit {bit} flipped unseen");
+            assert!(unseal::<pb::LogId>(b"k", &bad).is_err(), "a flip of bit {bit} was not detected");
         }
         for length in 0..record.len() {
-            assert!(unseal::<pb::LogId>(b"k", &record[..length]).is_err(), "cut to {length} unseen");
+            assert!(
+                unseal::<pb::LogId>(b"k", &record[..length]).is_err(),
+                "truncation to {length} bytes was not detected"
+            );
         }
     }
 

@@ -19,7 +19,8 @@ impl FatalHook {
         (self.0)(reason);
     }
 
-    /// Calls the hook with the error and all its causes: the last one is the system's, such as "No space left on device".
+    /// Calls the hook with the error and all its causes: the last one is the system's, such as "No space left on
+    /// device".
     pub(crate) fn fail(&self, what: &str, error: &(dyn Error + 'static)) {
         let causes = std::iter::successors(Some(error), |error| (*error).source());
         self.call(&causes.fold(what.to_owned(), |text, cause| format!("{text}: {cause}")));

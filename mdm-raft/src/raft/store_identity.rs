@@ -165,7 +165,7 @@ mod tests {
             let mut bytes = text.clone().into_bytes();
             bytes[at] = if bytes[at] == b'7' { b'8' } else { b'7' };
             fs::write(dir.path().join(FILE), &bytes).unwrap();
-            assert!(read(dir.path()).is_err(), "byte {at} changed unseen");
+            assert!(read(dir.path()).is_err(), "a change of byte {at} was not detected");
         }
         fs::write(dir.path().join(FILE), text.replace("format 1", "format 2")).unwrap();
         assert!(matches!(read(dir.path()), Err(StoreError::NewerFormat { found: 2, .. })));

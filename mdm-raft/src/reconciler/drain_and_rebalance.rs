@@ -30,7 +30,7 @@ pub(super) type PoolShape = (Revision, Vec<(DeviceId, u64)>);
 pub(crate) struct MoveInputs {
     pool: PoolId,
     copies: usize,
-    /// Index, epoch and primary of each PG, in the order of `groups`.
+    /// Index, epoch and primary of each PG, in the order of `replica_sets`.
     pgs: Vec<(PgIndex, Epoch, Option<DeviceId>)>,
     /// Each PG's devices once the moves in flight have finished.
     replica_sets: Vec<ReplicaSet>,

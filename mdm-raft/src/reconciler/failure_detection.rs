@@ -32,9 +32,9 @@ pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
 }
 
 /// Logs whether each verdict was applied.
-pub(super) fn log_results(description: &[String], outcome: &Outcome) {
+pub(super) fn log_results(descriptions: &[String], outcome: &Outcome) {
     let Some(Answer::Judged(judged)) = &outcome.result else { return };
-    for (description, result) in description.iter().zip(&judged.results) {
+    for (description, result) in descriptions.iter().zip(&judged.results) {
         match &result.error {
             None => tracing::info!("{description}"),
             // The state changed, for example because a newer process registered. The next poll decides again.

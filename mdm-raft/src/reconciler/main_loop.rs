@@ -35,7 +35,7 @@ use crate::{
     state::{State, model::Device},
 };
 
-/// Well below `REFUSED`, so that a proof of death is acted on at once.
+/// Well below `Thresholds::refused_delay`, so that a proof of death is acted on at once.
 const TICK: Duration = Duration::from_millis(50);
 /// Health reports arrive every 10 s, so checking them once a second is enough.
 const REPORT_TICKS: u32 = 20;
@@ -135,8 +135,8 @@ impl Reconciler {
         }
     }
 
-    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`, so that
-    /// planning never delays failure detection.
+    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`,
+    /// so that planning never delays failure detection.
     async fn plan_placement(&self) {
         let mut polls = tokio::time::interval(rebuild::POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -4,8 +4,8 @@
 //! Reading order:
 //!
 //! - `main_loop`: the loop that polls, probes and proposes
-//! - `leadership_mark`: leadership marks
-//! - `failure_detection`: failure detection verdicts as commands
+//! - `leadership_mark`: hourly renewal of the leadership mark
+//! - `failure_detection`: the failure detector's verdicts as commands
 //! - `rebuild`: rebuild targets for lost replicas
 //! - `primary_balance`: balancing of primaries
 //! - `drain_and_rebalance`: drains and rebalances
@@ -13,7 +13,7 @@
 //! - `scrub`: scrub scheduling and disk faults
 //! - `health`: status transitions and samples
 //! - `client_reachability`: servers that clients cannot reach
-//! - `pool_fullness`: pool fullness
+//! - `pool_fullness`: changes of a pool's fullness level
 //! - `snapshot::barrier`: snapshot barriers, driven by `api::snapshot::barrier`
 //! - `snapshot::schedules`: scheduled snapshots and their retention
 //!

@@ -6,7 +6,7 @@
 //! balance.
 //!
 //! A replica that cannot be resynced because its device is full is retargeted in the same way, as soon as the PG's
-//! primary reports that (`without_room`). A live move to such a device is cancelled.
+//! primary reports that (`RebuildInputs::out_of_space`). A live move to such a device is cancelled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,7 @@ pub(crate) struct RebuildInputs {
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
     displaced: Vec<DisplacedReplica>,
-    /// Only for `without_room`: targets of live moves, which are cancelled and not retargeted.
+    /// Only for `out_of_space`: targets of live moves, which are cancelled and not retargeted.
     to_cancel: Vec<DisplacedReplica>,
     known: BTreeSet<DeviceId>,
     kind: proto::MoveKind,

@@ -15,6 +15,4 @@ mod recovery;
 mod registration;
 mod requests;
 mod testing;
-#[path = "testing/watch_history.rs"]
-mod told;
 mod topology;

@@ -51,7 +51,7 @@ async fn a_server_is_stopped_under_one_leader_and_back_under_another() {
 
     maintain(&cluster, "s2", true).await.unwrap();
     let map = one.wait_for_map(|map| !has_primaries(map, id)).await;
-    assert!(map.pgs.values().all(|pg| pg.in_sync.len() == 2), "its copies stay");
+    assert!(map.pgs.values().all(|pg| pg.in_sync.len() == 2), "its replicas stay");
     assert_eq!(maintain(&cluster, "s1", true).await.unwrap_err().reason(), Some(Reason::Precondition));
     assert!(listed(&cluster, "s2").await.maintenance_since_ms.is_some_and(|at| at > 0));
     assert_eq!(cluster.status().await.health, "ok");

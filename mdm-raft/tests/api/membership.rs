@@ -218,7 +218,7 @@ async fn a_removed_member_is_notified_and_does_not_disrupt_the_cluster() {
         if identity.standing == "removed" {
             break;
         }
-        assert!(Instant::now() < deadline, "it still believes to be {}", identity.standing);
+        assert!(Instant::now() < deadline, "its status is still {}", identity.standing);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for name in ["x", "y"] {

@@ -93,7 +93,7 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     assert_eq!(
         (device.uuid.as_slice(), device.incarnation),
         ([1; 16].as_slice(), 1),
-        "older files of it are told by that"
+        "these reveal outdated device files"
     );
     assert_eq!(map_of(&cluster, seen).await, before);
 

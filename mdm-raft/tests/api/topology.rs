@@ -42,7 +42,7 @@ async fn a_plan_shows_what_a_new_server_would_take_and_moves_nothing() {
     assert_eq!((even.moves.len(), even.least, even.copies), (0, 0, 16));
     let three = FakeSds::create(&cluster, 3).await;
     let grown = plan(&cluster, "p").await.unwrap();
-    assert_eq!((grown.moves.len(), grown.least), (5, 5), "16 copies on 3 devices");
+    assert_eq!((grown.moves.len(), grown.least), (5, 5), "16 replicas on 3 devices");
     assert_eq!((grown.imbalance_before_permille, grown.imbalance_after_permille), (1_000, 0));
     assert_eq!(grown.bytes_per_copy, None, "nobody has reported yet");
     let map = three.wait_for_map(|map| map.sds.len() == 3).await;
@@ -80,7 +80,7 @@ async fn fault_sets_names_and_devices_are_changed_or_refused() {
     let id = first.id;
     first.kill();
     let again = FakeSds::start(&cluster, 1, 2).await;
-    assert_eq!(again.id, id, "its process knows the old name only");
+    assert_eq!(again.id, id, "the process still registers under the old name");
     assert_eq!(
         rename(&cluster, RenameKind::Sds, "s2", "left").await.unwrap_err().reason(),
         Some(Reason::AlreadyExists)

@@ -1,4 +1,4 @@
-//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`tracker`]). Pure: readings and times are arguments.
+//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`tracker`]). Pure: polls and times are arguments.
 
 mod rules;
 mod tracker;

@@ -38,17 +38,17 @@ pub(crate) struct Certificate {
     pub(crate) until_ms: u64,
 }
 
-/// What is known of all certificates.
+/// The latest scan results for all certificates.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Certificates {
     /// The certificates last seen, including those of ports that have stopped answering.
     pub(crate) known: Vec<Certificate>,
-    /// Objects whose port has never answered; `NoTls` until the first scan completes.
+    /// Objects whose port has never answered; `None` until the first scan completes.
     unseen: Option<BTreeSet<String>>,
 }
 
 impl Certificates {
-    /// Whether nothing can be said about the certificate of an object, not even that it has none.
+    /// Whether it is unknown if the object has a certificate.
     pub(crate) fn is_unknown(&self, object: &str) -> bool {
         self.unseen.as_ref().is_none_or(|unseen| unseen.contains(object))
     }
@@ -73,7 +73,7 @@ impl Certificates {
 /// The result of probing one port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ProbeResult {
-    /// A certificate.
+    /// The port presented a certificate with this validity period.
     Certificate { from_ms: u64, until_ms: u64 },
     /// The port answers without TLS.
     NoTls,

@@ -11,9 +11,9 @@ use tonic::{Response, Status, transport::Channel};
 const MAX_CONCURRENT_QUERIES: usize = 32;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Cached connections to up to `MOST` management ports.
+/// Cached connections to up to `MAX` management ports.
 #[derive(Debug, Default)]
-pub(super) struct ManagementPorts<const MOST: usize> {
+pub(super) struct ManagementPorts<const MAX: usize> {
     channels: HashMap<String, Channel>,
 }
 
@@ -26,8 +26,8 @@ pub(super) struct QueryResults<T> {
     pub(super) unanswered: usize,
 }
 
-impl<const MOST: usize> ManagementPorts<MOST> {
-    /// Sends `call` to the first `MOST` components of `components`.
+impl<const MAX: usize> ManagementPorts<MAX> {
+    /// Sends `call` to the first `MAX` components of `components`.
     pub(super) async fn query<T, F>(
         &mut self,
         components: impl Iterator<Item = (&str, &Addresses)>,
@@ -38,7 +38,7 @@ impl<const MOST: usize> ManagementPorts<MOST> {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut asking = Vec::new();
-        for (name, addresses) in components.take(MOST) {
+        for (name, addresses) in components.take(MAX) {
             let Ok(endpoint) = addresses.management.parse::<Endpoint>() else { continue };
             let channel = self.channels.entry(addresses.management.clone()).or_insert_with(|| endpoint.channel(tls));
             let (name, answer) = (name.to_owned(), call(channel.clone()));
@@ -49,7 +49,7 @@ impl<const MOST: usize> ManagementPorts<MOST> {
         }
         let asked = asking.len();
         // Drops channels to components that moved or are gone; the others reconnect.
-        if self.channels.len() > MOST {
+        if self.channels.len() > MAX {
             self.channels.clear();
         }
         let replies: Vec<_> =

@@ -56,7 +56,7 @@ impl Caller {
         Self { timeouts: CallTimeouts::within(deadline), ..self }
     }
 
-    /// The same caller with other limits for a call and for each of its attempts.
+    /// Returns the same caller with other timeouts for a call and for each of its attempts.
     #[must_use]
     pub(crate) fn with_timeouts(self, timeouts: CallTimeouts) -> Self {
         Self { timeouts, ..self }
@@ -125,8 +125,8 @@ pub(crate) fn is_logged_out(error: &MdmError) -> bool {
     error.reason() == Some(Reason::NotLoggedIn)
 }
 
-/// `ask!(caller, AdminClient.list_volumes(request))`
-macro_rules! ask {
+/// Sends a read-only RPC to the leader: `mdm_read!(caller, AdminClient.list_volumes(request))`.
+macro_rules! mdm_read {
     ($caller:expr, $client:ident . $method:ident ($request:expr)) => {{
         let (caller, request) = (&$caller, $request);
         caller
@@ -141,8 +141,8 @@ macro_rules! ask {
     }};
 }
 
-/// `change!(caller, AdminClient.create_volume(request))`; the request's id is filled in.
-macro_rules! change {
+/// Sends a mutating RPC and fills in its request id: `mdm_write!(caller, AdminClient.create_volume(request))`.
+macro_rules! mdm_write {
     ($caller:expr, $client:ident . $method:ident ($request:expr)) => {{
         let (caller, request) = (&$caller, $request);
         caller
@@ -154,4 +154,4 @@ macro_rules! change {
             .await
     }};
 }
-pub(crate) use {ask, change};
+pub(crate) use {mdm_read, mdm_write};

@@ -26,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, ask, device_usage::DeviceUsageReader, explain,
-    io_stats::IoReader,
+    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, device_usage::DeviceUsageReader, explain,
+    io_stats::IoReader, mdm_read,
 };
 use crate::{
     alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
@@ -54,7 +54,7 @@ pub(crate) const MAX_QUEUED_NOTIFICATIONS: usize = 1_024;
 /// What the console shows now.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
-    /// The last successful poll; `NoTls` before the first.
+    /// The last successful poll; `None` before the first.
     pub(crate) reading: Option<Arc<ClusterPoll>>,
     pub(crate) read_at_ms: u64,
     /// Since when polls have been failing, and why.
@@ -64,7 +64,7 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Returns how long the cluster has been unresponsive; `NoTls` if it answers or an election could explain the gap.
+    /// Returns how long the cluster has been unresponsive; `None` if it answers or an election could explain the gap.
     pub(crate) fn unresponsive_ms(&self, now_ms: u64) -> Option<u64> {
         let silent_ms = self.unresponsive.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));
         silent_ms.filter(|silent_ms| *silent_ms >= ALERT_AFTER_MS)
@@ -163,7 +163,7 @@ impl Monitor {
                 reading.count_single_replica_pgs(map);
             }
             if audited.is_none_or(|(at, _)| at.elapsed() >= AUDIT_PERIOD)
-                && let Ok(audit) = ask!(caller, TokensClient.audit(AuditTokensRequest::default()))
+                && let Ok(audit) = mdm_read!(caller, TokensClient.audit(AuditTokensRequest::default()))
             {
                 audited = Some((Instant::now(), audit.broken_at));
             }
@@ -174,7 +174,7 @@ impl Monitor {
             }
             let mut measured = self.view().stats.clone();
             if let Some(done) = measuring.try_join_next() {
-                // If the measuring task failed, continue with a fresh meter.
+                // If the statistics task failed, continue with a new collector.
                 let (idle, latest) = done.unwrap_or_default();
                 (meter, measured) = (Some(idle), latest);
                 self.sample(&reading, &measured.io).await;

@@ -10,7 +10,7 @@ use pflex_proto::pb::{
     work_client::WorkClient,
 };
 
-use super::{Caller, Certificates, ask};
+use super::{Caller, Certificates, mdm_read};
 use crate::formatting;
 
 /// Events on the overview.
@@ -45,16 +45,16 @@ impl ClusterPoll {
         let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
         // Status is read last, so that health is never older than the lists that explain it.
-        let domains = ask!(caller, AdminClient.list_domains(all()))?.domains;
-        let fault_sets = ask!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
-        let pools = ask!(caller, AdminClient.list_pools(all()))?.pools;
-        let servers = ask!(caller, AdminClient.list_sds(all()))?.sds;
-        let clients = ask!(caller, AdminClient.list_sdcs(all()))?.sdcs;
-        let rebuilds = ask!(caller, WorkClient.list_rebuilds(rebuilds))?.rebuilds;
-        let events = ask!(caller, InsightClient.events(events))?.events;
-        let limits = ask!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
+        let domains = mdm_read!(caller, AdminClient.list_domains(all()))?.domains;
+        let fault_sets = mdm_read!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
+        let pools = mdm_read!(caller, AdminClient.list_pools(all()))?.pools;
+        let servers = mdm_read!(caller, AdminClient.list_sds(all()))?.sds;
+        let clients = mdm_read!(caller, AdminClient.list_sdcs(all()))?.sdcs;
+        let rebuilds = mdm_read!(caller, WorkClient.list_rebuilds(rebuilds))?.rebuilds;
+        let events = mdm_read!(caller, InsightClient.events(events))?.events;
+        let limits = mdm_read!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
         let volumes = limits.iter().find(|limit| limit.name == "volumes").map_or(0, |limit| limit.used);
-        let status = ask!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+        let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
         let taken_at_ms = formatting::now_ms();
         Ok(Self {
             status,

@@ -1,4 +1,5 @@
-//! Errors in the form of a PowerFlex gateway. Clients compare some of the codes and messages, which are all in this file.
+//! Errors in the form of a PowerFlex gateway. Clients compare some of the codes and messages, which are all in this
+//! file.
 
 use axum::{
     Json,

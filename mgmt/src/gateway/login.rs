@@ -1,5 +1,6 @@
-//! Logins. PyPowerFlex logs in twice for each call, and the cluster needs tens of milliseconds to hash a password. So all logins of
-//! a user share one console session, and a password that the cluster has accepted is recognised without hashing it again.
+//! Logins. PyPowerFlex logs in twice for each call, and the cluster needs tens of milliseconds to hash a password. So
+//! all logins of a user share one console session, and a password that the cluster has accepted is recognised without
+//! hashing it again.
 //!
 //! The cache applies only while the cluster confirms the session, which a password change, role change or disabling
 //! ends, and only to addresses whose last attempt succeeded, so that guessing is always subject to login throttling.
@@ -26,7 +27,7 @@ use super::{
     token::{LIFETIME_MS, LoggedOut, Serial, Token},
 };
 use crate::{
-    cluster::{Caller, ask, is_logged_out},
+    cluster::{Caller, is_logged_out, mdm_read},
     formatting,
     login::{Credentials, LoginError, Session, Tokens},
     web::App,
@@ -178,7 +179,7 @@ async fn confirmed_session(app: &App, hash: Option<[u8; 32]>) -> Result<Option<A
         Err(error) if is_logged_out(&error) => return Ok(None),
         other => other?,
     };
-    let who = ask!(caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let who = mdm_read!(caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
     Ok((who.role() == session.role).then_some(session))
 }
 

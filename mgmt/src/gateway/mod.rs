@@ -1,10 +1,12 @@
-//! The REST API of a Dell PowerFlex gateway, so that automation written for one works with this cluster (`docs/powerflex.md`).
+//! The REST API of a Dell PowerFlex gateway, so that automation written for one works with this cluster
+//! (`docs/powerflex.md`).
 //!
-//! Reading order: without I/O [`error`], [`object_id`], [`name_encoding`], [`params`], [`route`] and [`token`]; then [`login`], [`request_context`] (one
-//! request of one user), [`read`] and [`change`].
+//! Reading order: without I/O [`error`], [`object_id`], [`name_encoding`], [`params`], [`route`] and [`token`]; then
+//! [`login`], [`request_context`] (one request of one user), [`read`] and [`change`].
 //!
 //! Invariants:
-//! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of them.
+//! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of
+//!   them.
 //! - A setting is applied, already has that value, or is refused; none is silently dropped. Unknown fields of a change
 //!   are named in a `Warning` header.
 //! - Every error is JSON.

@@ -18,7 +18,7 @@ use super::{
     object_id::{Id, Kind},
 };
 use crate::{
-    cluster::{Caller, ask, change},
+    cluster::{Caller, mdm_read, mdm_write},
     login::Tokens,
     web::App,
 };
@@ -77,7 +77,7 @@ impl Properties {
 macro_rules! lists {
     ($($name:ident: $client:ident.$method:ident.$field:ident -> $row:ident;)*) => {$(
         pub(super) async fn $name(&self) -> Result<Vec<pb::$row>> {
-            Ok(ask!(self.caller, $client.$method(ListRequest::default()))?.$field)
+            Ok(mdm_read!(self.caller, $client.$method(ListRequest::default()))?.$field)
         }
     )*};
 }
@@ -98,7 +98,7 @@ impl RequestContext {
     }
 
     pub(super) async fn volume_named(&self, name: String) -> Result<pb::Volume> {
-        let found = match ask!(self.caller, AdminClient.list_volumes(ListRequest { stale: false, name })) {
+        let found = match mdm_read!(self.caller, AdminClient.list_volumes(ListRequest { stale: false, name })) {
             Err(error) if error.reason() == Some(Reason::NotFound) => None,
             other => other?.volumes.pop(),
         };
@@ -106,11 +106,11 @@ impl RequestContext {
     }
 
     pub(super) async fn status(&self) -> Result<pb::ClusterStatus> {
-        Ok(ask!(self.caller, ClusterClient.status(pb::ClusterStatusRequest::default()))?)
+        Ok(mdm_read!(self.caller, ClusterClient.status(pb::ClusterStatusRequest::default()))?)
     }
 
     pub(super) async fn settings(&self) -> Result<HashMap<String, u64>> {
-        let rows = ask!(self.caller, InsightClient.settings(pb::SettingsRequest::default()))?.settings;
+        let rows = mdm_read!(self.caller, InsightClient.settings(pb::SettingsRequest::default()))?.settings;
         Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
     }
 
@@ -118,7 +118,7 @@ impl RequestContext {
     pub(super) async fn properties(&self, kind: Kind, only: Option<Id>) -> Result<Properties> {
         let name = only.map(Id::reference).unwrap_or_default();
         let request = pb::ListPropertiesRequest { stale: false, kind: kind.entity().into(), name };
-        let rows = ask!(self.caller, PropertiesClient.list(request))?.rows;
+        let rows = mdm_read!(self.caller, PropertiesClient.list(request))?.rows;
         Ok(Properties(rows.into_iter().map(|row| (row.id, row)).collect()))
     }
 
@@ -128,7 +128,7 @@ impl RequestContext {
         let request =
             pb::SetLabelsRequest { request: None, kind: id.kind.entity().into(), name: id.reference(), labels };
         if !request.labels.is_empty() {
-            change!(self.caller, PropertiesClient.set_labels(request))?;
+            mdm_write!(self.caller, PropertiesClient.set_labels(request))?;
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use super::{
     object_id::{Id, Kind},
     request_context::CALL_TIMEOUTS,
 };
-use crate::cluster::{Caller, ask};
+use crate::cluster::{Caller, mdm_read};
 
 /// Maximum pending revocations. Each has a task that polls the leader about once a second.
 const MAX_PENDING: usize = 4_096;
@@ -96,7 +96,7 @@ impl PendingRevocation {
     async fn wait_until_confirmed(self, console: Caller) {
         let mut request = AwaitRevocationRequest { volume_id: self.key.0.number, revision: 0 };
         loop {
-            match ask!(console, PropertiesClient.await_revocation(request)) {
+            match mdm_read!(console, PropertiesClient.await_revocation(request)) {
                 Ok(reply) if reply.waiting_for.is_empty() => return,
                 Ok(reply) => request.revision = reply.revision,
                 Err(error) => tracing::debug!("a revocation is not confirmed yet: {error}"),

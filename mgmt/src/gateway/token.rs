@@ -47,20 +47,20 @@ impl Token {
 
 /// Tokens that were logged out and have not expired yet.
 #[derive(Default)]
-pub(super) struct LoggedOut<const MOST: usize = MAX_LOGGED_OUT> {
+pub(super) struct LoggedOut<const MAX: usize = MAX_LOGGED_OUT> {
     serials: BTreeSet<Serial>,
     /// Every token up to this serial is revoked. When the set is full, the oldest tokens expire early rather than
     /// become valid again.
     floor: Serial,
 }
 
-impl<const MOST: usize> LoggedOut<MOST> {
+impl<const MAX: usize> LoggedOut<MAX> {
     pub(super) fn add(&mut self, serial: Serial, now_ms: u64) {
         self.serials.insert(serial);
         while self.serials.first().is_some_and(|oldest| oldest.expires_ms <= now_ms) {
             self.serials.pop_first();
         }
-        if self.serials.len() > MOST {
+        if self.serials.len() > MAX {
             self.floor = self.floor.max(self.serials.pop_first().unwrap_or_default());
         }
     }

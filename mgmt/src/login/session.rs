@@ -1,4 +1,4 @@
-//! One session of a person at the console.
+//! One user's console session.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    cluster::{Caller, ask, is_logged_out},
+    cluster::{Caller, is_logged_out, mdm_read},
     formatting,
     store::SessionRow,
 };
@@ -109,7 +109,7 @@ impl Session {
         if asked.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return true;
         }
-        match ask!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), UsersClient.who_am_i(WhoAmIRequest {})) {
+        match mdm_read!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), UsersClient.who_am_i(WhoAmIRequest {})) {
             // An invalid token is treated as unauthenticated, which has no role.
             Ok(who) if who.role() != self.role => return false,
             Err(error) if is_logged_out(&error) => return false,
@@ -157,7 +157,7 @@ impl Session {
 
     async fn renew(&self, old: &Tokens) -> Result<Tokens, MdmError> {
         let request = RefreshRequest { refresh_token: old.refresh.clone() };
-        let reply = ask!(self.caller, UsersClient.refresh(request))?;
+        let reply = mdm_read!(self.caller, UsersClient.refresh(request))?;
         tokens(&reply, &old.refresh).ok_or_else(|| MdmError::Refused(Box::new(no_token())))
     }
 

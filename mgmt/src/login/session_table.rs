@@ -24,7 +24,7 @@ use tonic::Code;
 
 use super::session::{Session, no_token, tokens};
 use crate::{
-    cluster::{Caller, ask, explain, is_logged_out},
+    cluster::{Caller, explain, is_logged_out, mdm_read},
     formatting,
     store::{SessionRow, Store, StoreError},
 };
@@ -81,7 +81,7 @@ impl ApiClient {
         let before = self.identity().clone();
         let short = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
         let caller = if is_unresponsive && before.is_some() { &short } else { &self.caller };
-        let now = match ask!(caller, UsersClient.who_am_i(WhoAmIRequest {})) {
+        let now = match mdm_read!(caller, UsersClient.who_am_i(WhoAmIRequest {})) {
             Ok(who) if who.role() == UserRole::Unspecified => None,
             Ok(who) => Some((who.name.clone(), who.role())),
             Err(error) if is_logged_out(&error) => None,
@@ -143,7 +143,7 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// Has the cluster check the credentials, and returns the value of a new cookie.
+    /// Logs in to the cluster, which checks the credentials, and returns the value of a new session cookie.
     pub(crate) async fn login(&self, mdm: &MdmClient, with: Credentials, from: IpAddr) -> Result<String, LoginError> {
         let _place = self.logins.try_acquire().map_err(|_| LoginError::Busy)?;
         let address = from.to_string();
@@ -152,7 +152,7 @@ impl Sessions {
             Credentials::Code(code) => LoginRequest { code, address, ..LoginRequest::default() },
         };
         let caller = Caller::unauthenticated(mdm.clone());
-        let reply = ask!(caller, UsersClient.login(request)).map_err(|error| match error.code() {
+        let reply = mdm_read!(caller, UsersClient.login(request)).map_err(|error| match error.code() {
             Some(Code::Unimplemented) => LoginError::NoUsers,
             Some(_) => LoginError::Refused(explain(&error)),
             None => LoginError::Unreachable(explain(&error)),
@@ -185,7 +185,7 @@ impl Sessions {
         self.find_by_hash(hash(cookie), is_activity).await
     }
 
-    /// As [`find`](Self::find), for a caller that has another proof than the cookie.
+    /// Like [`find`](Self::find), for a caller that authenticates without the cookie.
     pub(crate) async fn find_by_hash(&self, hash: [u8; 32], is_activity: bool) -> Option<Arc<Session>> {
         let session = self.lock_sessions().get(&hash).cloned()?;
         let now_ms = formatting::now_ms();
@@ -220,7 +220,7 @@ impl Sessions {
         tokio::spawn(async move {
             let caller = caller;
             let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
-            if let Err(error) = ask!(caller, UsersClient.logout(request)) {
+            if let Err(error) = mdm_read!(caller, UsersClient.logout(request)) {
                 tracing::debug!("logout at the cluster failed; the session will expire: {error}");
             }
         });

@@ -1,7 +1,7 @@
 //! The JSON that each kind of webhook receiver accepts. Pure.
 //!
-//! Google Chat refuses unknown fields and Discord wants `content`. All three chat services give some characters a meaning, and a
-//! path or a label in an alert must not be able to notify a whole channel.
+//! Google Chat refuses unknown fields and Discord wants `content`. All three chat services give some characters a
+//! meaning, and a path or a label in an alert must not be able to notify a whole channel.
 
 use std::str::FromStr;
 
@@ -13,7 +13,7 @@ use super::{Notification, webhook};
 /// Discord refuses more than 2,000 UTF-16 units, and a character has up to two. The console has the whole text.
 const MAX_CHARACTERS: usize = 1_000;
 
-/// What a webhook is sent.
+/// The payload format of a webhook.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Format {
     /// The whole alert, for programs.

@@ -26,7 +26,7 @@ use crate::{formatting, http_client::CaCertificate};
 const MAX_RECIPIENTS: usize = 32;
 /// Concurrent SMTP connections for one alert; servers limit connections per host.
 const MAX_CONNECTIONS: usize = 4;
-/// Of the subject, in characters: mail programs show no more, and the body has the rest.
+/// Maximum subject length: mail clients show no more, and the body has the full text.
 const MAX_SUBJECT_CHARS: usize = 150;
 
 /// Transport security of the SMTP connection.
@@ -105,7 +105,7 @@ impl Mail {
         Ok(Self { server, encryption, from: address(from)?, to, login, ehlo_name: None })
     }
 
-    /// With the name to greet the server with; empty for the default.
+    /// Sets the host name sent in EHLO; empty for the default.
     pub(crate) fn with_ehlo_name(self, name: &str) -> Result<Self, String> {
         if !name.is_empty() && !smtp_ehlo::is_qualified(name) {
             return Err(format!("the EHLO name “{name}” is not fully qualified; write it like node1.example.org"));
@@ -175,7 +175,7 @@ impl Mail {
 
     fn message(&self, notification: &Notification, to: &Address) -> Result<Message, lettre::error::Error> {
         let line = notification.summary();
-        // A subject is one line, whatever stands in a name.
+        // A subject must be one line, even if an object name contains line breaks.
         let subject: String =
             line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_SUBJECT_CHARS).collect();
         let mut text = format!("{line}\n");
@@ -193,7 +193,7 @@ impl Mail {
         }
         let message = Message::builder().from(Mailbox::new(Some("pflex".to_owned()), self.from.clone())).date_now();
         let message = message.to(Mailbox::new(None, to.clone()));
-        // The default has the short host name, which spam filters hold against a message.
+        // The default message id has the short host name, which spam filters penalize.
         let id = format!("<{:032x}@{}>", rand::random::<u128>(), self.from.domain());
         message.message_id(Some(id)).subject(format!("[pflex] {subject}")).header(ContentType::TEXT_PLAIN).body(text)
     }

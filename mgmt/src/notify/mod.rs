@@ -29,7 +29,7 @@ const MAX_IN_FLIGHT: usize = 64;
 /// Queue capacity per channel. On overflow the newest notifications are dropped; the pages still show the alerts.
 const MAX_QUEUED: usize = 1_024;
 
-/// The key under which a chosen [`Format`] is stored. It is apart from the URL, which release 0.3.0 reads as it is.
+/// The settings key of the chosen [`Format`]. It is separate from the URL, which release 0.3.0 reads verbatim.
 const WEBHOOK_FORMAT: &str = "webhook_format";
 
 /// The event name for a resolved alert.
@@ -43,7 +43,7 @@ pub(crate) enum NotificationChannel {
 }
 
 impl NotificationChannel {
-    /// The key of its setting.
+    /// The settings key of this channel.
     const fn setting_key(self) -> &'static str {
         match self {
             Self::Webhook => "webhook",
@@ -86,7 +86,7 @@ struct Notification {
 }
 
 impl Notification {
-    /// In one line, as chat programs and mail boxes show it.
+    /// Returns a one-line summary, for chat messages and e-mail subjects.
     fn summary(&self) -> String {
         match &self.alert {
             None => format!("This is a test of the console {}.", self.console),
@@ -142,7 +142,7 @@ impl Notifier {
         told
     }
 
-    /// Where alerts are posted; empty if nowhere.
+    /// Returns the webhook URL; empty if none is set.
     pub(crate) async fn webhook(&self) -> String {
         self.setting(NotificationChannel::Webhook).await.unwrap_or_default()
     }
@@ -157,7 +157,7 @@ impl Notifier {
         Mail::from_setting(&self.setting(NotificationChannel::Email).await?)
     }
 
-    /// Sends a test once and says what was answered.
+    /// Sends one test notification, without retries, and returns a summary of the response.
     pub(crate) async fn test(&self, channel: NotificationChannel) -> Result<String, TestError> {
         let setting = self.setting(channel).await.ok_or(TestError::NotSet(channel.as_str()))?;
         let notification = Notification { console: Arc::clone(&self.name), event: "test", alert: None };

@@ -1,6 +1,7 @@
 //! The name with which the console greets a mail server.
 //!
-//! RFC 5321, section 4.1.4, demands a fully qualified name or else an address literal. Many servers refuse a bare `node1`.
+//! RFC 5321, section 4.1.4, demands a fully qualified name or else an address literal. Many servers refuse a bare
+//! `node1`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

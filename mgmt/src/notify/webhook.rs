@@ -1,4 +1,4 @@
-//! Alerts as JSON, posted to an address.
+//! Posts alerts as JSON to a webhook.
 
 use serde_json::{Value, json};
 use ureq::Agent;
@@ -125,7 +125,7 @@ mod tests {
         assert!(bodies.recv().await.unwrap().contains("raised"));
         sender.send(AlertChange::Resolved(over)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("resolved"));
-        // The first pause is over by then.
+        // The first retry delay has passed by then.
         tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
         notifier.test(NotificationChannel::Webhook).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("test"), "nothing came between");

@@ -29,7 +29,7 @@ impl Store {
         self.run(move |connection| select(connection, wanted, [limit])).await
     }
 
-    /// Whether an alert is known to be over.
+    /// Whether the alert is stored as resolved.
     pub(crate) async fn is_resolved(&self, id: u64) -> Result<bool, StoreError> {
         let over = "id = ? AND resolved_at_ms IS NOT NULL";
         self.run(move |connection| Ok(!select(connection, over, [signed(id)])?.is_empty())).await

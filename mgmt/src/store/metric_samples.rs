@@ -1,4 +1,4 @@
-//! Samples of what is measured, in tiers from fine to coarse.
+//! Metric samples, in retention tiers from fine to coarse.
 
 use rusqlite::{Connection, params};
 

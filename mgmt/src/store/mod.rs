@@ -1,4 +1,4 @@
-//! The console's own SQLite file, `mgmt.db`: sessions, alerts with their history, samples, and what was configured in pages.
+//! The console's own SQLite file, `mgmt.db`: sessions, alert history, metric samples and settings.
 //!
 //! One connection behind a lock: writes are few and small, and reads take microseconds. Commits are not synced, because
 //! losing the last ones on power loss affects no cluster data. Only the owner can read the file, because it holds
@@ -60,7 +60,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens or makes `mgmt.db` in `dir`.
+    /// Opens or creates `mgmt.db` in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join("mgmt.db");
         let failed = |source| StoreError::File { path: path.clone(), source };
@@ -68,8 +68,9 @@ impl Store {
         // Restrict permissions before SQLite writes anything; its side files inherit them.
         let file = fs::File::options().create(true).append(true).open(&path).map_err(failed)?;
         file.set_permissions(Permissions::from_mode(0o600)).map_err(failed)?;
-        // Closing any descriptor of a file releases all POSIX locks of the process on it. Without SQLite's lock, an outside reader
-        // takes itself for the last connection and deletes the write-ahead log that this process still writes to.
+        // Closing any descriptor of a file releases all POSIX locks of the process on it. Without SQLite's lock, an
+        // outside reader takes itself for the last connection and deletes the write-ahead log that this process still
+        // writes to.
         drop(file);
         Self::initialize(Connection::open(&path)?)
     }
@@ -137,7 +138,8 @@ mod tests {
         assert_eq!(fs::metadata(path.join("mgmt.db")).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
-    /// Checks the lock itself: the bundled SQLite as an outside reader tolerates its loss, but an older `sqlite3` does not.
+    /// Checks the lock itself: the bundled SQLite as an outside reader tolerates its loss, but an older `sqlite3` does
+    /// not.
     #[test]
     fn an_open_store_holds_the_lock_that_outside_readers_respect() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,10 +1,10 @@
-//! Sessions, so that a restart of the console logs nobody out. Of the cookie only a hash is kept.
+//! Persisted sessions, so that users stay logged in across a console restart. Only the cookie's hash is stored.
 
 use rusqlite::params;
 
 use super::{Store, StoreError, signed, unsigned};
 
-/// A session as it is kept.
+/// A stored session.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SessionRow {
     pub(crate) hash: [u8; 32],

@@ -1,4 +1,4 @@
-//! What is configured in pages: a text for each key.
+//! The console's own settings, such as notification channels, as key-value pairs.
 
 use rusqlite::OptionalExtension as _;
 

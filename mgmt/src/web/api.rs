@@ -1,4 +1,5 @@
-//! The HTTP API: what pages show, as JSON or CSV, and what they do. A program sends a token of the cluster; a page its cookie.
+//! The HTTP API: the pages' lists as JSON or CSV, and their actions. API clients authenticate with a cluster token,
+//! pages with the session cookie.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use super::{
     unknown_fields,
 };
 use crate::{
-    cluster::{VolumeIo, ask, explain},
+    cluster::{VolumeIo, explain, mdm_read},
     formatting,
     login::Viewer,
     metric_history::{Metric, tier_for},
@@ -110,7 +111,7 @@ pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response 
 
 /// Verifies the whole token audit log and returns the result.
 pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
-    match ask!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+    match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
         Ok(audit) => {
             Json(json!({"records": audit.records, "broken_at": audit.broken_at, "head": audit.head})).into_response()
         }
@@ -151,7 +152,7 @@ pub(super) async fn samples(
 
 pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, Query(asked): Query<Object>) -> Response {
     let request = WhyRequest { stale: false, object: asked.object };
-    match ask!(viewer.caller, InsightClient.why(request)) {
+    match mdm_read!(viewer.caller, InsightClient.why(request)) {
         Ok(reply) => {
             let cause = |cause: &pflex_proto::pb::Cause| json!({"what": cause.what, "who": cause.who, "revision": cause.revision});
             let one = |why: &pflex_proto::pb::Explanation| json!({"object": why.object, "state": why.state, "causes": why.causes.iter().map(cause).collect::<Vec<_>>()});

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::{App, api::error_response, page::lists_and_forms::status_of_error};
 use crate::{
-    cluster::{ask, explain},
+    cluster::{explain, mdm_read},
     formatting,
     login::Viewer,
 };
@@ -38,7 +38,7 @@ pub(super) fn download_link() -> Markup {
 /// Streams a backup; the cluster checks the role. An interrupted download lacks its ending, which HTTP clients and the
 /// restore both detect.
 pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
-    let parts = match ask!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
+    let parts = match mdm_read!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
         Ok(parts) => parts,
         Err(error) => return error_response(status_of_error(&error), &explain(&error)),
     };

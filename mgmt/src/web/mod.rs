@@ -49,8 +49,8 @@ pub(crate) struct App {
     pub(crate) mdm: MdmClient,
     pub(crate) notifier: Notifier,
     pub(crate) gateway: Gateway,
-    /// The name of the cookie. It has the port in it, because browsers give a host's cookies to all of its ports, and a host may
-    /// have the consoles of several clusters.
+    /// The name of the cookie. It has the port in it, because browsers give a host's cookies to all of its ports, and a
+    /// host may have the consoles of several clusters.
     pub(crate) cookie: String,
     /// The address of the TLS-terminating proxy, if any.
     pub(crate) tls_proxy: Option<IpAddr>,

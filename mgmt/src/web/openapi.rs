@@ -1,4 +1,4 @@
-//! The OpenAPI document, made of the same tables as lists and actions, so that it cannot say anything else than they do.
+//! The OpenAPI document, generated from the list and action tables so that it cannot drift from them.
 
 use serde_json::{Map, Value, json};
 
@@ -7,7 +7,7 @@ use super::{
     lists::List,
 };
 
-/// Addresses that are in no table: path, what it gives, and the names of its parameters.
+/// Routes outside those tables: path, description and parameter names.
 const OTHER_ROUTES: [(&str, &str, &[&str]); 7] = [
     ("/api/v1/status", "Cluster health and its reasons", &[]),
     ("/api/v1/samples", "The history of one metric", &["metric", "range_s"]),

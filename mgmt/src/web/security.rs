@@ -29,7 +29,7 @@ const MAX_CONNECTIONS: usize = 1_500;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// Adds the headers that tell a browser what it must not do.
+/// Adds the security headers to a response.
 pub(super) async fn harden(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
@@ -109,7 +109,7 @@ impl FromRequestParts<Arc<App>> for RemoteClient {
     }
 }
 
-/// A bounded number of connections, as axum takes them.
+/// An axum listener that bounds the number of connections.
 pub(crate) struct Connections {
     incoming: Incoming,
     address: SocketAddr,

@@ -1,7 +1,7 @@
 //! Fields of a request that the HTTP API or the gateway does not know.
 //!
-//! Programs have always been able to send such fields, and PowerFlex clients send many. So they are named in the reply and
-//! otherwise ignored, unless ignoring one would leave data less safe than the caller asked for.
+//! Programs have always been able to send such fields, and PowerFlex clients send many. So they are named in the reply
+//! and otherwise ignored, unless ignoring one would leave data less safe than the caller asked for.
 
 use axum::{
     extract::{Query, Request},
@@ -11,7 +11,7 @@ use axum::{
 };
 use serde_json::Value;
 
-/// Names in one message, and characters of each: the request chooses them.
+/// Limits on the field names quoted in one message, which come from the request.
 const MAX_NAMES: usize = 16;
 const MAX_NAME_CHARS: usize = 64;
 
@@ -28,7 +28,7 @@ pub(crate) fn refusal(name: &str, value: &Value) -> Option<String> {
     is_set(value).then(|| format!("unknown field {}; nothing was changed; {remedy}", format_names([name])))
 }
 
-/// Whether a value asks for anything.
+/// Whether a value enables something, as opposed to being empty or false.
 pub(crate) fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,

@@ -1,6 +1,6 @@
 //! Test harness: a console on a free port, backed by a fake MDM that implements only the user service.
 
-#![allow(dead_code, unreachable_pub, reason = "each test takes what it needs")]
+#![allow(dead_code, unreachable_pub, reason = "each test file uses only part of the harness")]
 
 use std::{
     collections::HashMap,

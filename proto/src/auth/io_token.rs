@@ -82,7 +82,7 @@ pub struct Token {
     pub cluster: ClusterId,
     /// The id of the cluster secret that signed the token.
     pub key: KeyId,
-    /// The token's id in the `io_tokens` table.
+    /// The id of the token's record in the MDM.
     pub id: TokenId,
     /// The only client that may use the token.
     pub sdc: SdcId,
@@ -377,7 +377,7 @@ mod tests {
                 assert!(verify(&bad, &[secret(1, 7)]).is_err(), "bit {bit}");
             }
             for length in 0..signed.len() {
-                assert!(verify(&signed[..length], &[secret(1, 7)]).is_err(), "cut to {length}");
+                assert!(verify(&signed[..length], &[secret(1, 7)]).is_err(), "truncated to {length}");
             }
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! A connection belongs to one (peer, device): its first frame is [`Hello`], answered by [`HelloReply`] or [`Refusal`].
 //! A client then opens a session per volume ([`OpenSession`], S9) and sends requests in it. The body of each such
-//! request ends with a 16-byte MAC over header and body under the session key (see `token`), and carries a strictly
-//! increasing sequence number, so a captured request cannot be replayed. Replies may arrive in any order.
+//! request ends with a 16-byte MAC over header and body under the session key (see `auth::io_token`), and carries a
+//! strictly increasing sequence number, so a captured request cannot be replayed. Replies may arrive in any order.
 
 mod layers;
 
@@ -118,7 +118,7 @@ pub struct OpenSession {
     pub volume: VolumeId,
     /// The session's generation.
     pub generation: Generation,
-    /// A signed token, `token::SignedToken` encoded.
+    /// A signed token, as `auth::io_token::Secret::sign` encodes it.
     pub token: Vec<u8>,
     /// For a token renewal, the session to replace: same volume, generation and connection. The old session stays valid
     /// until the first request in the new one, so no request is lost in between.

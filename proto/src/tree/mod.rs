@@ -25,7 +25,8 @@ use crate::{
 pub const RUN_LENGTH: u32 = 4096;
 /// Maximum live layers in the chain from a head to the root: a read may have to check each of them.
 pub const MAX_CHAIN_LENGTH: usize = 127;
-/// Maximum number of [`RetiredRange`] and [`ShrinkBoundary`] records together. At the limit a tree refuses new runs and shrinks.
+/// Maximum number of [`RetiredRange`] and [`ShrinkBoundary`] records together. At the limit a tree refuses new runs and
+/// shrinks.
 pub const MAX_RECORDS: usize = 4096;
 
 /// The live layers, retired layers and shrink boundaries of one tree of volumes.

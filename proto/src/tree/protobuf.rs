@@ -98,9 +98,10 @@ mod tests {
     /// Builds a volume with a snapshot and a clone, plus retired layers from deleted snapshots and a deleted clone.
     fn tree() -> Tree {
         let mut tree = Tree::new();
-        let heads: Vec<LayerId> = (0..3).map(|below| tree.add_layer(LayerId(below)).expect("there is room")).collect();
-        let clones = [0, 0].map(|below| tree.add_layer(LayerId(below)).expect("there is room"));
-        tree.shrink(heads[2], ByteOffset(4096)).expect("there is room");
+        let heads: Vec<LayerId> =
+            (0..3).map(|below| tree.add_layer(LayerId(below)).expect("the tree is below its limits")).collect();
+        let clones = [0, 0].map(|below| tree.add_layer(LayerId(below)).expect("the tree is below its limits"));
+        tree.shrink(heads[2], ByteOffset(4096)).expect("the tree is below its limits");
         tree.retire_unused(&[LayerId(0), heads[2], clones[1]].into());
         tree
     }
@@ -111,7 +112,7 @@ mod tests {
         assert!(!tree.gone.is_empty() && !tree.ends.is_empty() && tree.live.len() > 2, "{tree:?}");
         let message = tree.to_message(VtreeId(7), PoolId(2), Revision(9));
         assert_eq!((message.id, message.pool_id, message.changed), (7, 2, 9));
-        assert_eq!(Tree::try_from(&message).expect("it was one"), tree);
+        assert_eq!(Tree::try_from(&message).expect("the tree is valid"), tree);
     }
 
     #[test]
@@ -132,7 +133,7 @@ mod tests {
         for (plant, field) in plants {
             let mut message = tree().to_message(VtreeId(1), PoolId(1), Revision(1));
             plant(&mut message);
-            let refused = Tree::try_from(&message).expect_err("it is none").to_string();
+            let refused = Tree::try_from(&message).expect_err("the tree is invalid").to_string();
             assert!(refused.contains(&format!("`{field}`")), "{field}: {refused}");
         }
     }

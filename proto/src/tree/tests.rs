@@ -163,7 +163,7 @@ fn check(tree: &Tree, has: &BTreeSet<LayerId>) {
     for node in &tree.live {
         assert!(node.below.is_none_or(|below| below < node.layer && tree.node(below).is_some()));
         let above = tree.live.iter().filter(|other| other.below == Some(node.layer)).count();
-        assert!(has.contains(&node.layer) || above > 1, "{} could go", node.layer);
+        assert!(has.contains(&node.layer) || above > 1, "layer {} should be retired", node.layer);
         assert!(tree.gone.iter().all(|gone| node.layer < gone.first || node.layer > gone.last));
     }
     assert!(tree.gone.iter().filter_map(|gone| gone.into).all(|into| tree.node(into).is_some()));
@@ -177,7 +177,7 @@ fn run(seed: u64, planted: Planted) -> Result<(), String> {
     }
     // A fully merged replica keeps only layers that resolve to live ones, whatever its merge history.
     let tree = world.trees.last().unwrap().clone();
-    assert_eq!(Tree::from_bytes(&tree.to_bytes()), Ok(tree.clone()), "it can be sent");
+    assert_eq!(Tree::from_bytes(&tree.to_bytes()), Ok(tree.clone()), "the tree round-trips");
     for copy in &mut world.replicas {
         for (chunk, layers) in copy {
             while let Some(step) = tree.next_merge(&layers.keys().copied().collect::<Vec<_>>(), ChunkIndex(*chunk)) {
@@ -199,7 +199,7 @@ fn every_volume_shows_what_was_written_to_it_however_replicas_merge() {
         assert!(matches!(result, Ok(Ok(()))), "PFLEX_SEED={seed} fails: {result:?}");
     }
     for planted in [Planted::NoEnds, Planted::DropsNewerLayers] {
-        assert!((0..200).any(|seed| run(seed, planted).is_err()), "a rule is missing and nothing shows it");
+        assert!((0..200).any(|seed| run(seed, planted).is_err()), "the planted bug was not detected");
     }
 }
 
@@ -218,7 +218,7 @@ fn deleted_clones_and_snapshots_leave_few_records() {
         assert_eq!(tree.resolve(snapshot), LayerResolution::Live(head));
         assert_eq!(tree.resolve(clone), LayerResolution::Unreferenced);
     }
-    assert!(tree.gone.len() < 10, "{} notes", tree.gone.len());
+    assert!(tree.gone.len() < 10, "{} records", tree.gone.len());
     assert_eq!(tree.resolve(LayerId(0)), LayerResolution::Live(head));
 }
 
@@ -252,6 +252,6 @@ fn layer_numbers_are_never_reused_after_a_restore() {
     let next = tree.add_layer(head).unwrap();
     assert_eq!(next, LayerId(1001 * RUN_LENGTH));
     tree.retire_unused(&[next].into());
-    assert_eq!(tree.resolve(LayerId(2)), LayerResolution::Newer, "given by an MDM that is lost, to whom nobody knows");
+    assert_eq!(tree.resolve(LayerId(2)), LayerResolution::Newer, "a lost MDM may have allocated this number");
     assert_eq!(tree.add_layer(next), Ok(LayerId(1001 * RUN_LENGTH + 1)));
 }

@@ -126,7 +126,11 @@ mod tests {
         let (tree, [second, head, clone]) = tree();
         let alone = tree.layer_view(head);
         let chunk = ChunkIndex(0);
-        assert_eq!((alone.blocks(head, chunk), alone.blocks(second, chunk)), (256, 7), "the end is between them");
+        assert_eq!(
+            (alone.blocks(head, chunk), alone.blocks(second, chunk)),
+            (256, 7),
+            "the shrink boundary is between them"
+        );
         assert_eq!((alone.blocks(LayerId(0), chunk), alone.blocks(clone, chunk)), (0, 0));
         let newer = LayerId(77);
         assert_eq!((tree.layer_view(newer).blocks(newer, chunk), tree.view(newer).blocks(newer, chunk)), (256, 0));

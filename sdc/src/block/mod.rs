@@ -143,8 +143,8 @@ pub trait BlockBackend: Send + Sync + 'static {
         std::future::ready(Ok(vec![Extent { length: range.length, state: ExtentState::Data }]))
     }
 
-    /// Like [`extents`](Self::extents), but compares with a snapshot found by [`Exports::base_snapshot`]: `Data` extents may
-    /// differ, and `Hole` extents are unchanged.
+    /// Like [`extents`](Self::extents), but compares with a snapshot found by [`Exports::base_snapshot`]: `Data`
+    /// extents may differ, and `Hole` extents are unchanged.
     fn changes(
         &self,
         _since: VolumeId,

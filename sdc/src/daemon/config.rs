@@ -28,8 +28,8 @@ pub struct ConfigFile {
     /// TLS on the TCP port; none by default, and then anybody who reaches it is served in plain text.
     #[serde(default)]
     pub nbd_tls: Option<NbdTls>,
-    /// Whether the TCP port may listen beyond the loopback only with `nbd_tls`. Joining writes it. It is off where a configuration
-    /// does not mention it, because those of earlier releases must go on working.
+    /// Whether the TCP port may listen beyond the loopback only with `nbd_tls`. Joining writes it. It is off where a
+    /// configuration does not mention it, because those of earlier releases must go on working.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub nbd_require_tls: bool,
     /// A file with the keys of the clients, which wrap the keys of encrypted volumes. Without it those are not served.

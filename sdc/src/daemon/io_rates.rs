@@ -73,6 +73,6 @@ mod tests {
         }
         let now = start + Duration::from_secs(30);
         assert_eq!(rates.per_second(volume, [4_000, 0, 4_000, 1], now), [200.0, 0.0, 200.0, 0.0]);
-        assert_eq!(rates.per_second(VolumeId(2), [100, 0, 0, 0], now)[0], 10.0, "a new one");
+        assert_eq!(rates.per_second(VolumeId(2), [100, 0, 0, 0], now)[0], 10.0, "a new volume starts at zero");
     }
 }

@@ -49,7 +49,7 @@ pub(super) async fn serve(
     // A child token, because a superseded process shuts itself down.
     let shutdown = shutdown.child_token();
     telemetry::set_attribute(telemetry::INSTANCE, &config.name);
-    // Cancelled when no IO is left, and by every return.
+    // Cancelled once IO is drained, or when this function returns early.
     let idle = Shutdown::new();
     let _at_return = idle.clone().drop_guard();
     let mut state = State::open(&config.data_dir)?;
@@ -75,7 +75,7 @@ pub(super) async fn serve(
     pflex_common::startup::announce_listening();
     let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
 
-    // Remembers the members: the configured ones may all have been replaced when this process starts again.
+    // Persist the MDM members: the configured ones may all have been replaced by the next start.
     let memory = config.data_dir.join("mdms");
     let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), memory, &tls);
     let (health, health_service) = management_api::health().await;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use pflex_common::histogram::{Histogram, Snapshot};
 use pflex_common::net::Incoming;
 use pflex_common::shutdown::Shutdown;
-use pflex_common::telemetry::http_pages::{Health as Wellbeing, Pages};
+use pflex_common::telemetry::http_pages::{Health as HealthChecks, Pages};
 use pflex_common::telemetry::logs;
 use pflex_common::telemetry::metrics::{Observer, observe};
 use pflex_common::telemetry::rpc::ServerLayer;
@@ -83,7 +83,7 @@ pub(super) async fn serve(
 }
 
 /// Builds the `GET /health` result: whether the SDC has registered, and whether every SDS that IO needs is reachable.
-fn health_checks(resumed: bool, missing: &UnreachableServers) -> Wellbeing {
+fn health_checks(resumed: bool, missing: &UnreachableServers) -> HealthChecks {
     let cluster = if resumed {
         "no MDM has answered since the start; running from the cached map and tokens"
     } else {
@@ -96,7 +96,7 @@ fn health_checks(resumed: bool, missing: &UnreachableServers) -> Wellbeing {
             format!("IO is waiting for unreachable servers: {}", names.join(", "))
         }
     };
-    Wellbeing::default().check("cluster", !resumed, cluster).check("servers", missing.is_empty(), servers)
+    HealthChecks::default().check("cluster", !resumed, cluster).check("servers", missing.is_empty(), servers)
 }
 
 /// The management service and the state that it reports.

@@ -42,15 +42,15 @@ use crate::engine::{
     },
 };
 
-/// For one request for tokens: far below the 45 s that tokens have left when it is made (S21).
+/// Timeout for one token request: far below the 45 s that tokens have left when it is made (S21).
 const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
-/// Between two health reports.
+/// Interval between health reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval after a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Volumes with waiting IO in one report. The report stays small, so that it passes a link that drops large packets.
+/// Maximum volumes with waiting IO per report. A small report passes a link that drops large packets.
 const MAX_WAITING: usize = 4;
-/// Volumes without a key that one report names.
+/// Maximum volumes without a key per report.
 const MAX_LOCKED: usize = 64;
 
 /// The addresses this process listens on, with the ports it really got.
@@ -320,7 +320,7 @@ impl HealthReportTask {
     pub(super) async fn run(mut self, shutdown: Shutdown) {
         // Older leaders do not specify a report interval.
         let mut next = Duration::ZERO;
-        // Promise only an interval that the leader requested: a client that misses its promise is considered silent.
+        // Promise only an interval that the leader requested: a client that misses its promise is considered stale.
         let mut promised_ms = 0;
         let mut locked = BTreeMap::new();
         loop {

@@ -1,8 +1,8 @@
 //! The SDC process: registers with the MDM, follows the map, keeps tokens, and serves NBD.
 //!
 //! Block IO has a runtime of its own, so that nothing the control plane does delays it. Order at the start: the boot
-//! counter is raised and synced before anything else (S9), ports are taken before the cluster is asked for anything, and
-//! clients are served once the first map is there.
+//! counter is raised and synced before anything else (S9), ports are taken before the cluster is asked for anything,
+//! and clients are served once the first map is there.
 //!
 //! At shutdown, in-flight requests are drained and unflushed writes are flushed first. The map watch and token renewal
 //! run until then, because a primary may move or a token may expire. Every cause of shutdown (a signal, takeover by

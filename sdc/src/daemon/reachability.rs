@@ -180,13 +180,17 @@ mod tests {
         let at = |s| start + Duration::from_secs(s);
         let both = map(&[true, true]);
         let waits = [stall(1, at(0), &[7]), stall(2, at(0), &[7])];
-        assert!(probe_results.suspects(&waits, &both, at(0)).is_empty(), "it may be slow");
+        assert!(probe_results.suspects(&waits, &both, at(0)).is_empty(), "a short stall is not probed");
         let suspects = probe_results.suspects(&waits, &both, at(1));
         assert_eq!(suspects.keys().copied().collect::<Vec<_>>(), [SdsId(1), SdsId(2)]);
         probe_results.record_probe(SdsId(1), Err("no answer".into()), suspects[&SdsId(1)].clone(), at(2));
         probe_results.record_probe(SdsId(2), Ok(()), suspects[&SdsId(2)].clone(), at(2));
         let suspects = probe_results.suspects(&waits, &both, at(3));
-        assert_eq!(suspects.keys().copied().collect::<Vec<_>>(), [SdsId(1)], "the other one waits for something else");
+        assert_eq!(
+            suspects.keys().copied().collect::<Vec<_>>(),
+            [SdsId(1)],
+            "the other server's IO is stalled for another reason"
+        );
         let told = &probe_results.unreachable[&SdsId(1)];
         assert_eq!((told.since, told.why.as_str(), &told.volumes[..]), (at(0), "no answer", &[VolumeId(7)][..]));
 

@@ -1,8 +1,8 @@
 //! The SDC's persistent state: its cluster and its boot counter.
 //!
 //! `DATA_DIR/sdc.json`, replaced whole and synced. The boot counter is the high part of generations and operation
-//! ids (S7, S9): it is on disk before the first IO of a start, so that no start ever uses the numbers of an earlier one.
-//! A lock on `DATA_DIR/lock` keeps a second process away.
+//! ids (S7, S9): it is on disk before the first IO of a start, so that no start ever uses the numbers of an earlier
+//! one. A lock on `DATA_DIR/lock` keeps a second process away.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -129,7 +129,7 @@ impl State {
         self.stored.boot
     }
 
-    /// The number of the last registration, as far as this directory knows.
+    /// Returns the number of the last registration recorded in this directory.
     pub(super) const fn registrations(&self) -> u64 {
         self.stored.boot / STARTS_PER_REGISTRATION
     }
@@ -220,7 +220,7 @@ mod tests {
         state.raise_boot(4).unwrap();
         drop(state);
         let mut again = State::open(dir.path()).unwrap();
-        assert_eq!(again.boot(), 145, "and that is on disk");
+        assert_eq!(again.boot(), 145, "the raised counter is persisted");
         again.raise_boot(9).unwrap();
         assert_eq!(again.boot(), 145, "the same process, not counted again, keeps the number of this start");
         assert!(matches!(again.raise_boot(1 << 20), Err(StateError::Exhausted(_))));
@@ -239,7 +239,11 @@ mod tests {
         state.raise_generation(ClusterGeneration(7)).unwrap();
         state.raise_generation(ClusterGeneration(5)).unwrap();
         drop(state);
-        assert_eq!(State::open(dir.path()).unwrap().generation(), ClusterGeneration(7), "never an older one again");
+        assert_eq!(
+            State::open(dir.path()).unwrap().generation(),
+            ClusterGeneration(7),
+            "the generation never decreases"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The wrapping keys of this client. The key file is read again every second, so a key can be added or retired without a restart.
+//! The wrapping keys of this client. The key file is read again every second, so a key can be added or retired without
+//! a restart.
 //!
 //! A file that has become unreadable or malformed changes nothing: the keys that were read last stay in use.
 

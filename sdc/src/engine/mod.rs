@@ -1,13 +1,13 @@
 //! The IO engine: exposes the cluster's volumes as [block devices](crate::block::BlockBackend).
 //!
-//! A request is split by chunk ([`chunk_layout`]). Overlapping writes are serialised and given operation ids ([`write_tracker`]). Each
-//! part is sent to the primary of its placement group ([`routes`]) over the single connection to that device
-//! ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are retried until the IO deadline
-//! ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting ([`io_stalls`]). A mapping's IOPS and
-//! bandwidth limits are applied before anything is sent ([`metered_backend`], [`throttle`]).
+//! A request is split by chunk ([`chunk_layout`]). Overlapping writes are serialised and given operation ids
+//! ([`write_tracker`]). Each part is sent to the primary of its placement group ([`routes`]) over the single connection
+//! to that device ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are retried until the IO
+//! deadline ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting ([`io_stalls`]). A
+//! mapping's IOPS and bandwidth limits are applied before anything is sent ([`metered_backend`], [`throttle`]).
 //!
 //! Safety properties, and where they are enforced:
-//! - No write executes twice: each part keeps its operation id across retries (S7, `ledger`).
+//! - No write executes twice: each part keeps its operation id across retries (S7, `write_tracker`).
 //! - No old write lands after a newer one was acknowledged: overlapping writes of this process are serialised, and an
 //!   abandoned write keeps its range locked until a newer session or epoch has fenced it (S9, `volume::write`).
 //! - No corrupt data is returned: every read is verified against the checksums that the client computed at write time

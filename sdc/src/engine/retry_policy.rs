@@ -74,7 +74,11 @@ mod tests {
     fn a_wrong_epoch_is_retried_at_once_only_with_a_newer_configuration() {
         for code in [RefusalCode::WrongEpoch, RefusalCode::NotPrimary] {
             assert_eq!(classify(&refused(code), true), RetryDecision::RetryNow);
-            assert_eq!(classify(&refused(code), false), RetryDecision::BackOff, "or two that disagree would spin");
+            assert_eq!(
+                classify(&refused(code), false),
+                RetryDecision::BackOff,
+                "otherwise a client and server that disagree would spin"
+            );
         }
     }
 
@@ -98,7 +102,7 @@ mod tests {
         for code in [RefusalCode::NotAllowed, RefusalCode::BadRange, RefusalCode::BadRequest] {
             assert!(
                 matches!(classify(&refused(code), false), RetryDecision::Grace(_)),
-                "{code:?}: its map may be behind"
+                "{code:?}: the server's map may be stale"
             );
         }
     }

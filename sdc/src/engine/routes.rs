@@ -17,7 +17,7 @@ use tokio::sync::watch;
 pub struct Route {
     /// The epoch a request must name.
     pub epoch: Epoch,
-    /// The device to send requests to; `None` while no in-sync replica is alive.
+    /// The device to send requests to; `None` while no in-sync replica is available.
     pub primary: Option<DeviceId>,
     /// The volatility id under which the PG acknowledges writes (S14).
     pub volatility: VolatilityId,

@@ -119,13 +119,13 @@ mod tests {
         assert_eq!(marks.load(volume), Ok(VolatilityIds::new()));
         marks.save(volume, &volatility_ids(&[(1, 4), (2, 9)])).unwrap();
         assert_eq!(UnflushedMarks::in_dir(dir.path().to_owned()).load(volume), Ok(volatility_ids(&[(1, 4), (2, 9)])));
-        assert_eq!(marks.load(VolumeId(8)), Ok(VolatilityIds::new()), "of another volume");
+        assert_eq!(marks.load(VolumeId(8)), Ok(VolatilityIds::new()), "another volume has no marks");
 
         let later = UnflushedMarks { location: Some((dir.path().to_owned(), "another boot".into())) };
         assert_eq!(later.load(volume), Ok(VolatilityIds::new()));
 
         std::fs::write(dir.path().join("unflushed-7.json"), "{").unwrap();
-        assert!(marks.load(volume).is_err(), "damaged is not the same as none");
+        assert!(marks.load(volume).is_err(), "a damaged file is an error");
         marks.remove(volume);
         marks.remove(volume);
         assert_eq!(marks.load(volume), Ok(VolatilityIds::new()));

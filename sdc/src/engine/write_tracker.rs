@@ -65,7 +65,7 @@ pub struct WriteTracker {
     state: Mutex<TrackerState>,
 }
 
-/// The result of entering a write in the ledger.
+/// The result of entering a write in the tracker.
 #[derive(Debug)]
 pub struct Admission {
     /// The operation id of the write's first part; the other parts are numbered consecutively.
@@ -129,12 +129,12 @@ impl WriteTracker {
         oldest.into_iter().chain(tracker_state.reissued.first().copied()).min()
     }
 
-    /// Returns the number of writes in the ledger, running or blocked.
+    /// Returns the number of writes in the tracker, running or blocked.
     pub fn len(&self) -> usize {
         self.state().entries.len()
     }
 
-    /// Whether the ledger has no writes.
+    /// Whether the tracker has no writes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -165,8 +165,8 @@ mod tests {
         let (mut a, mut b, mut c, mut apart) = (enter(0, 10), enter(5, 10), enter(12, 2), enter(20, 1));
         assert!(may_run(&mut a) && may_run(&mut apart) && !may_run(&mut b) && !may_run(&mut c));
         write_tracker.leave(a.first);
-        assert!(may_run(&mut b), "its only obstacle is gone");
-        assert!(!may_run(&mut c), "it overlaps one that entered before and runs");
+        assert!(may_run(&mut b), "the write that blocked it has finished");
+        assert!(!may_run(&mut c), "an earlier overlapping write is still running");
         write_tracker.leave(b.first);
         assert!(may_run(&mut c));
     }
@@ -204,11 +204,15 @@ mod tests {
         let (full, behind, other) = (enter(0, 1), enter(5, 2), enter(20, 1));
         assert_eq!(write_tracker.low_water(), Some(full.first));
         write_tracker.release_ids(full.first);
-        assert_eq!(write_tracker.low_water(), Some(other.first), "one waits for room, and one for that one");
+        assert_eq!(
+            write_tracker.low_water(),
+            Some(other.first),
+            "one write waits for space, and another waits for that write"
+        );
         let again = write_tracker.reissue_ids(1, &ids);
         write_tracker.leave(other.first);
         assert_eq!(write_tracker.low_water(), Some(again));
-        assert_eq!(write_tracker.len(), 2, "both are still in the order");
+        assert_eq!(write_tracker.len(), 2, "both writes are still tracked");
         write_tracker.release_ids(again);
         write_tracker.leave(full.first);
         let turn = write_tracker.reissue_ids(2, &ids);
@@ -225,7 +229,7 @@ mod tests {
         fn no_two_overlapping_writes_run_and_all_get_their_turn(
             script in proptest::collection::vec((0u64..40, 1u64..10, any::<bool>(), any::<prop::sample::Index>()), 1..60),
         ) {
-            let (ledger, ids) = (WriteTracker::default(), OperationIds::new(1));
+            let (tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
             let mut inside: Vec<(ByteRange, Admission, bool)> = Vec::new();
             let mut steps: Vec<_> = script.into_iter().map(Some).collect();
             loop {
@@ -233,17 +237,17 @@ mod tests {
                 if let Some((offset, length, enter, index)) = step {
                     if enter || inside.is_empty() {
                         let range = ByteRange::new(offset, length);
-                        inside.push((range, ledger.enter(range, 1, &ids), false));
+                        inside.push((range, tracker.enter(range, 1, &ids), false));
                     } else {
                         // Either a running write completes or a blocked write is cancelled.
                         let (_, admission, _) = inside.remove(index.index(inside.len()));
-                        ledger.leave(admission.first);
+                        tracker.leave(admission.first);
                     }
                 } else if inside.is_empty() {
                     break;
                 } else {
-                    let runner = inside.iter().position(|(_, _, runs)| *runs).expect("somebody can always run");
-                    ledger.leave(inside.remove(runner).1.first);
+                    let runner = inside.iter().position(|(_, _, runs)| *runs).expect("some write can always run");
+                    tracker.leave(inside.remove(runner).1.first);
                 }
                 for (_, admission, runs) in &mut inside {
                     *runs = *runs || may_run(admission);
@@ -252,7 +256,7 @@ mod tests {
                     prop_assert!(!inside[..i].iter().any(|(b, _, b_runs)| *a_runs && *b_runs && overlap(*a, *b)));
                 }
             }
-            prop_assert!(ledger.is_empty());
+            prop_assert!(tracker.is_empty());
         }
     }
 }

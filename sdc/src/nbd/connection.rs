@@ -5,7 +5,8 @@
 //! run concurrently and are answered in completion order.
 //!
 //! Requests and bytes in flight are bounded per connection ([`MAX_REQUESTS`], [`MAX_BYTES`], [`MAX_WAITING_BYTES`]),
-//! and bytes also across connections (`budget`). At a limit the connection stops reading, and TCP applies backpressure.
+//! and bytes also across connections (`memory_budget`). At a limit the connection stops reading, and TCP applies
+//! backpressure.
 //!
 //! On process shutdown, running requests are answered and all others get no reply: a reconnecting client (qemu, the
 //! kernel) resends unanswered requests, but passes errors on to its application. When an export is withdrawn, a
@@ -214,7 +215,8 @@ struct Transmission<S, B> {
     budget: Budget,
     /// Total bytes received and sent.
     bytes_transferred: u64,
-    /// The slow-client timer and the value of `moved` when it was started. Set only while pool memory is held.
+    /// The slow-client timer and the value of `bytes_transferred` when it was started. Set only while pool memory is
+    /// held.
     slow_client_timer: Option<(Pin<Box<Sleep>>, u64)>,
     /// While `Refusing`: the timer after which the connection closes.
     refusing: Option<Pin<Box<Sleep>>>,

@@ -36,7 +36,7 @@ async fn a_flush_goes_to_every_pg_written_since_the_last_one_on_any_connection()
     assert_eq!(flushed(&cluster), [], "nothing was written since");
     client.volume.write(ByteOffset(0), vec![2; 4096].into(), Durability::Stable).await.unwrap();
     client.volume.flush().await.unwrap();
-    assert_eq!(flushed(&cluster), [], "a FUA write owes nothing");
+    assert_eq!(flushed(&cluster), [], "a FUA write needs no flush");
     client.write(0, vec![3; 4096]).await.unwrap();
     client.volume.flush().await.unwrap();
     assert_eq!(flushed(&cluster).len(), 1);
@@ -61,7 +61,7 @@ async fn a_flush_of_lost_writes_fails_and_closes_all_connections() {
     let error = client.volume.flush().await.unwrap_err();
     assert!(matches!(error, IoError::UnflushedWritesLost(_)), "{error}");
     assert!(session.is_cancelled(), "the export is closed");
-    assert!(other.flush().await.is_err(), "another connection of then is not told that all is well");
+    assert!(other.flush().await.is_err(), "a flush on another old connection fails too");
     assert!(client.volume.flush().await.is_err());
 
     let anew = connect(&client);
@@ -100,13 +100,13 @@ async fn a_restarted_client_flushes_with_the_earlier_volatility_id() {
     cluster.publish();
     let lost = writeback_of_boot(&cluster, marks(), 3);
     let error = lost.volume.flush().await.unwrap_err();
-    assert!(matches!(error, IoError::UnflushedWritesLost(_)), "it cannot know that nothing was lost: {error}");
+    assert!(matches!(error, IoError::UnflushedWritesLost(_)), "the client cannot rule out a loss: {error}");
     connect(&lost).flush().await.unwrap();
     lost.engine.flush_all().await;
     drop(lost);
 
     let clean = writeback_of_boot(&cluster, marks(), 4);
-    assert_eq!(clean.volume.volume().unflushed_pgs(), 0, "an orderly end leaves nothing owed");
+    assert_eq!(clean.volume.volume().unflushed_pgs(), 0, "a graceful shutdown leaves nothing unflushed");
 }
 
 #[tokio::test]

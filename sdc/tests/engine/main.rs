@@ -140,7 +140,7 @@ async fn without_a_token_for_the_operation_nothing_is_sent_and_the_deadline_coun
     assert!(error.to_string().contains("no token for the operation"), "{error}");
     assert!(started.elapsed() >= timeouts.io_deadline);
     assert_eq!(client.volume.volume().writes_in_flight(), 0, "it was never sent, so nothing has to be fenced");
-    client.volume.flush().await.expect("a flush needs none");
+    client.volume.flush().await.expect("a flush needs no per-io token");
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn a_dead_primary_is_waited_for_and_its_successor_found() {
     };
     let (written, promoted) = tokio::join!(writing, promoting);
     written.unwrap();
-    assert!(promoted.elapsed() < Duration::from_secs(1), "the map wakes what waits");
+    assert!(promoted.elapsed() < Duration::from_secs(1), "a new map wakes the waiting IO");
     assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 2));
 }
 
@@ -242,7 +242,7 @@ async fn what_an_older_token_does_not_allow_is_tried_with_a_newer_one() {
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.shared().writes_since = TokenId(u64::MAX);
     let error = client.write(0, pattern(4096, 2)).await.unwrap_err();
-    assert!(matches!(error, IoError::NotAllowed(_)), "nor does any newer one allow it: {error}");
+    assert!(matches!(error, IoError::NotAllowed(_)), "the newer token does not allow it either: {error}");
 }
 
 /// After an MDM outage, the new leader's first tokens can reach an SDS before that SDS has heard from the leader.
@@ -262,7 +262,11 @@ async fn a_refused_token_renewal_does_not_delay_io() {
         client.write(0, pattern(4096, salt)).await.unwrap();
         assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, salt));
     }
-    assert_eq!((cluster.shared().sessions, client.retries()), (1, retries), "in the session there was, each once");
+    assert_eq!(
+        (cluster.shared().sessions, client.retries()),
+        (1, retries),
+        "each write was sent once, in the existing session"
+    );
     // Once the device accepts the new token, the session is renewed.
     cluster.shared().faults.refuse_renewals = false;
     while cluster.shared().sessions == 1 {
@@ -309,7 +313,10 @@ async fn allocation_is_reported_as_the_primaries_know_it() {
     assert_eq!(extents, [(hole, before), (data, 2 * BLOCK), (hole, after)], "neighbours in two chunks are one extent");
     assert_eq!(told(client.volume.extents(range, 1).await.unwrap()), [(hole, before)]);
     let long = told(client.volume.extents(ByteRange::new(0, 1 << 50), 100).await.unwrap());
-    assert!(long.iter().map(|(_, length)| length).sum::<u64>() >= 1 << 30, "a part of a long range, and in time");
+    assert!(
+        long.iter().map(|(_, length)| length).sum::<u64>() >= 1 << 30,
+        "a long range is answered in part, and in time"
+    );
 }
 
 #[tokio::test]
@@ -321,10 +328,14 @@ async fn allocation_survives_a_move_and_what_cannot_be_known_is_data() {
     let range = ByteRange::new(0, 2 * BLOCK);
     let states = |extents: Vec<Extent>| extents.into_iter().map(|extent| extent.state).collect::<Vec<_>>();
     let moved = states(client.volume.extents(range, 9).await.unwrap());
-    assert_eq!(moved, [ExtentState::Data, ExtentState::Hole], "asked again at the new primary");
+    assert_eq!(moved, [ExtentState::Data, ExtentState::Hole], "the query is retried at the new primary");
     cluster.promote(None);
     cluster.publish();
-    assert_eq!(states(client.volume.extents(range, 9).await.unwrap()), [ExtentState::Data], "never a hole by guess");
+    assert_eq!(
+        states(client.volume.extents(range, 9).await.unwrap()),
+        [ExtentState::Data],
+        "an unknown range is never reported as a hole"
+    );
     client.volume.volume().close();
     assert!(matches!(client.volume.extents(range, 9).await, Err(IoError::Unmapped(_))));
 }
@@ -447,7 +458,7 @@ async fn writes_waiting_for_space_do_not_pin_the_low_water_mark() {
     for nth in 0..20 {
         client.write((5 << 20) + nth * 4096, pattern(4096, 3)).await.unwrap();
     }
-    assert!(cluster.shared().highest_low_water.0 >= before.0 + 19, "only what runs is remembered");
+    assert!(cluster.shared().highest_low_water.0 >= before.0 + 19, "only running writes pin the low-water mark");
     cluster.shared().max_write_bytes = u32::MAX;
     full.await.unwrap().unwrap();
     behind.await.unwrap().unwrap();
@@ -468,7 +479,7 @@ async fn an_open_volume_follows_a_new_name_and_layout_but_its_requests_keep_thei
     let renamed = VolumeSpec { name: "renamed".into(), layout: other, ..(*volume.spec()).clone() };
     let engine = client.engine.clone();
     let same = engine.volume(renamed, &client.keeper.auth(VOLUME));
-    assert!(Arc::ptr_eq(&same, volume), "one volume for all, so that there is one order of writes");
+    assert!(Arc::ptr_eq(&same, volume), "all users share one volume, so that writes have one order");
     assert_eq!(volume.spec().name, "renamed");
     assert_eq!(client.read(0, 4096).await.unwrap(), vec![0; 4096], "the chunks of its new tree");
 }

@@ -56,7 +56,7 @@ async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
         }
     }
     let shared = cluster.shared();
-    println!("{} requests, {} sessions, {} groups", shared.requests, shared.sessions, shared.pg_count);
+    println!("{} requests, {} sessions, {} PGs", shared.requests, shared.sessions, shared.pg_count);
     Findings { executed_twice: shared.twice.len(), below_low_water: shared.below_low_water.len(), stale_reads }
 }
 

@@ -19,13 +19,13 @@ async fn a_write_behind_an_unfenceable_write_fails_at_its_deadline() {
         }
     };
     tokio::select! {
-        outcome = client.write(0, pattern(4096, 2)) => panic!("nobody answered, yet it ended with {outcome:?}"),
+        outcome = client.write(0, pattern(4096, 2)) => panic!("the write got no reply, yet it ended with {outcome:?}"),
         () = arrived => {}
     }
     cluster.kill_device(DeviceId(1)).await;
     let started = Instant::now();
     let second = tokio::time::timeout(Duration::from_secs(20), client.write(0, pattern(4096, 3))).await;
-    let error = second.expect("the deadline holds for the turn too").unwrap_err();
+    let error = second.expect("the deadline also covers the wait for the range lock").unwrap_err();
     assert!(matches!(&error, IoError::Failed(why) if why.contains("IO timed out after")), "{error}");
     assert!(started.elapsed() >= Duration::from_millis(4_950));
     // A later write waits only for the abandoned write, not for the one that timed out behind it.
@@ -33,7 +33,7 @@ async fn a_write_behind_an_unfenceable_write_fails_at_its_deadline() {
     cluster.start_device(DeviceId(1)).await;
     let ended = Instant::now() + Duration::from_secs(20);
     while client.write(0, pattern(4096, 4)).await.is_err() {
-        assert!(Instant::now() < ended, "the ledger is never free again");
+        assert!(Instant::now() < ended, "the range lock is never released");
     }
     assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 4));
 }
@@ -59,17 +59,17 @@ async fn an_abandoned_write_is_fenced_in_the_pg_that_it_was_sent_to() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    until("it is refused for the old group", &|| client.retries() > retries + 1).await;
+    until("the write is refused for the old PG", &|| client.retries() > retries + 1).await;
     cluster.shared().faults.mute = 1000;
     let requests = cluster.shared().writes.len();
     client.set_pg_count(2 * PG_COUNT);
-    until("it is done, and not answered", &|| cluster.shared().writes.len() > requests).await;
+    until("the write is executed but not answered", &|| cluster.shared().writes.len() > requests).await;
     cluster.kill_device(DeviceId(1)).await;
     abandoned.abort();
     cluster.promote_some(DeviceId(2), |pg| pg.index.0 < PG_COUNT);
     cluster.publish();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(client.volume.volume().writes_in_flight(), 1, "nobody has said that it cannot come later");
+    assert_eq!(client.volume.volume().writes_in_flight(), 1, "the abandoned write is not fenced yet");
     cluster.shared().faults.mute = 0;
     cluster.start_device(DeviceId(1)).await;
     client.write(offset, pattern(4096, 3)).await.unwrap();

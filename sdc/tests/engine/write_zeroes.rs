@@ -34,7 +34,11 @@ async fn a_range_that_nothing_was_written_to_is_trimmed_and_zeroed_without_a_wri
     assert_eq!(take_counts(&cluster), (2, Vec::new()), "not even where the range ends inside a block");
     assert_eq!(client.volume.volume().writes_in_flight(), 0);
     client.volume.write_zeroes(ByteRange::new(0, MIB), ZeroOptions { keep_provisioned: true, ..HOLES }).await.unwrap();
-    assert_eq!(take_counts(&cluster), (0, vec![(WriteKind::ZeroNoHole, MIB as u32, false)]), "its space is wanted");
+    assert_eq!(
+        take_counts(&cluster),
+        (0, vec![(WriteKind::ZeroNoHole, MIB as u32, false)]),
+        "provisioned zeros are written"
+    );
 }
 
 #[tokio::test]
@@ -48,7 +52,7 @@ async fn only_chunks_with_data_are_trimmed() {
     let written = || client.volume.volume().statistics().counters()[3];
     let before = written();
     client.volume.trim(ByteRange::new(4 * MIB, 95 * MIB), Durability::Policy).await.unwrap();
-    assert_eq!(written(), before, "space that is given back is not written");
+    assert_eq!(written(), before, "trimmed bytes do not count as written");
     assert_eq!(take_counts(&cluster), (2, vec![(WriteKind::Trim, MIB as u32, false); 2]));
     for (chunk, stays) in [(3, true), (4, false), (70, false), (99, true)] {
         let expected = if stays { pattern(MIB as usize, 1) } else { vec![0; MIB as usize] };

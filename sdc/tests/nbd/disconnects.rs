@@ -32,7 +32,7 @@ async fn an_export_that_disappears_answers_what_runs_refuses_what_follows_and_cl
         }
         server.release();
         let (cookie, answer) = client.answer().await;
-        assert_eq!((cookie, answer.error), (running, 0), "what ran is answered as it went");
+        assert_eq!((cookie, answer.error), (running, 0), "a running request gets its real outcome");
         if form == Form::Extended {
             assert!(is_closed(&mut client.stream).await);
         }
@@ -66,7 +66,7 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
     let mut greeted = Client::greet(server.stream().await, 3).await;
     server.wait_for_requests(6).await;
     server.shutdown.cancel();
-    assert!(is_closed(&mut greeted.stream).await, "a handshake ends likewise");
+    assert!(is_closed(&mut greeted.stream).await, "a connection in its handshake is closed too");
     for (client, _) in &mut clients {
         client.send(READ, 0, 0, 512, &[]).await;
         client.send(FLUSH, 0, 0, 0, &[]).await;
@@ -82,7 +82,7 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
         answered.sort_unstable();
         assert_eq!(answered, running);
     }
-    assert!(server.take_requests().is_empty(), "nor is anything else begun");
+    assert!(server.take_requests().is_empty(), "no further request is started");
     server.task.await.unwrap();
 }
 
@@ -122,9 +122,12 @@ async fn what_does_not_finish_in_time_is_closed_without_an_answer() {
     assert!(is_closed(&mut waiting.stream).await);
     let mut reply = Vec::new();
     let _ = slow.stream.read_to_end(&mut reply).await;
-    assert!(reply.len() < 32 << 20, "the end is missing, so nobody takes it for an answer");
+    assert!(reply.len() < 32 << 20, "the reply is truncated, so no client can accept it");
     let header = [&0x6744_6698_u32.to_be_bytes()[..], &[0; 4], &sent.to_be_bytes()].concat();
-    assert!(reply.starts_with(&header) && reply[header.len()..].iter().all(|byte| *byte == 0), "and nothing is wrong");
+    assert!(
+        reply.starts_with(&header) && reply[header.len()..].iter().all(|byte| *byte == 0),
+        "the bytes that were sent are correct"
+    );
 }
 
 #[tokio::test]
@@ -173,7 +176,7 @@ async fn an_abrupt_disconnect_does_not_undo_or_disturb() {
     client.send(WRITE, 0, 4096, 4096, &[1; 100]).await;
     drop(client);
     assert_eq!(other.read(0, 4).await, b"kept");
-    assert_eq!(other.read(4096, 4096).await, vec![0; 4096], "half a request is no request");
+    assert_eq!(other.read(4096, 4096).await, vec![0; 4096], "a partial request is not executed");
 }
 
 #[tokio::test]

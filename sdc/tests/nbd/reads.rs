@@ -53,7 +53,7 @@ async fn without_negotiation_only_simple_replies_are_used_and_holes_are_zeroes()
     assert_eq!(data, [[0; 10], [7; 10]].concat());
     let answer = client.ask(READ, 0, SIZE, 1).await;
     assert_eq!((answer.error, answer.chunks.len()), (EINVAL, 0), "an error has no payload");
-    assert_eq!(client.read(0, 4096).await, vec![0; 4096], "and the stream is in step after it");
+    assert_eq!(client.read(0, 4096).await, vec![0; 4096], "the stream stays synchronized after an error");
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn every_error_of_a_read_is_structured_even_of_bad_flags() {
         for (flags, offset, length, error) in cases {
             let answer = client.ask(READ, flags, offset, length).await;
             assert_eq!((answer.error, answer.chunks.len()), (error, 0), "{form:?} {flags:#x} {offset}+{length}");
-            assert!(!answer.why.is_empty(), "an error is said in words too");
+            assert!(!answer.why.is_empty(), "an error has a message");
         }
     }
 }

@@ -131,7 +131,7 @@ async fn clients_that_never_read_are_bounded_and_hold_up_nobody() {
     let served = tokio::time::timeout(Duration::from_secs(60), large.ask(READ, 0, 0, 32 << 20)).await;
     assert_eq!(served.expect("never served").error, 0);
     let grown = resident_bytes().saturating_sub(before);
-    assert!(grown < 400 << 20, "{grown} bytes, the deaf ones asked for {}", 3_200_u64 << 20);
+    assert!(grown < 400 << 20, "{grown} bytes; the clients that never read requested {}", 3_200_u64 << 20);
 }
 
 #[tokio::test]

@@ -44,7 +44,7 @@ impl Authorization {
     ///
     /// # Errors
     /// If the token is for another client, volume or cluster, is expired or revoked, is too far ahead of this server's
-    /// last MDM timestamp (`freshness`), or is a per-IO token.
+    /// last MDM timestamp (see `token_freshness`), or is a per-IO token.
     pub(crate) fn new(
         token: Token,
         cluster: ClusterId,
@@ -381,7 +381,7 @@ pub(super) mod tests {
         assert_eq!(allowed(IoHeader { pg: Default::default(), ..flush }), Err(RefusalCode::BadRequest));
         assert_eq!(allowed(IoHeader { volume: VolumeId(2), ..flush }), Err(RefusalCode::NotAllowed));
         let read = authorization().check_io(&flush, IoIntent::Read, now).map_err(|refused| refused.code);
-        assert_eq!(read, Err(RefusalCode::BadRange), "nothing else is without a range");
+        assert_eq!(read, Err(RefusalCode::BadRange), "only a flush may have no range");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! A request is admitted if its MAC verifies under its session's key, its sequence number is higher than the session's
 //! last, its session has the newest generation of that SDC and volume (S9), and its token still allows it
-//! ([`Authorization::check_io`], checked again after a read's data is fetched, S20). A session opens only if the token is
-//! consistent with a recent MDM timestamp, which bounds the delay of a revocation that this server misses
+//! ([`Authorization::check_io`], checked again after a read's data is fetched, S20). A session opens only if the token
+//! is consistent with a recent MDM timestamp, which bounds the delay of a revocation that this server misses
 //! ([`token_freshness`]). In per-io mode, each request carries its own single-use token ([`replay_protection`], S21).
 //!
 //! Requests rejected for a bad token are counted per sender ([`rejection_counters`]).
@@ -23,4 +23,4 @@ pub(crate) use sessions::{ConnectionId, Sessions};
 pub(crate) use token_freshness::{LeaderTime, MAX_STAMP_DELAY, MAX_TIMESTAMP_AGE};
 
 #[cfg(test)]
-pub(crate) use authorization::tests::{authorization as test_authority, map as test_map};
+pub(crate) use authorization::tests::{authorization as test_authorization, map as test_map};

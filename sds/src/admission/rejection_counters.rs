@@ -155,7 +155,7 @@ mod tests {
         let first = FaultCounts { forged: 2, expired: 1, revoked: 1, replayed: 1, foreign: 1, unknown_key: 1 };
         let second = FaultCounts { replayed: 1, ..FaultCounts::default() };
         assert_eq!(bad.drain(), [(source(1, 1), first), (source(1, 2), second)]);
-        assert_eq!(bad.drain(), [], "a report begins the count anew");
+        assert_eq!(bad.drain(), [], "a report resets the counts");
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
         bad.record(source(0, 1), TokenFault::Forged);
         let taken = bad.drain();
         assert_eq!(taken.len(), MAX_SOURCES + 1);
-        assert_eq!(taken[0].1.forged, 2, "who is in the table stays in it");
+        assert_eq!(taken[0].1.forged, 2, "a known source keeps its own counter");
         assert_eq!(
             taken[MAX_SOURCES],
             (None, FaultCounts { forged: 10_000 - MAX_SOURCES as u64, ..FaultCounts::default() })

@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(used.mark_used(&of(2, 200), at(10)), Ok(()));
         assert!(used.mark_used(&of(1, 100), at(1_099)).is_err());
         assert_eq!(used.mark_used(&of(3, 300), at(1_100)), Ok(()));
-        assert_eq!((used.ids.len(), used.order.len()), (2, 2), "the first is void by itself now");
+        assert_eq!((used.ids.len(), used.order.len()), (2, 2), "the first token has expired");
         assert!(used.mark_used(&of(2, 200), at(1_100)).is_err());
     }
 

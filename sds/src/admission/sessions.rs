@@ -276,7 +276,11 @@ mod tests {
         let late = sessions.admit(CONNECTION, &io(old.session, 1), IoIntent::Write, None, |_| true, now).unwrap_err();
         assert_eq!((late.code, late.fault), (RefusalCode::NoSession, None));
         let reopened = sessions.open(CONNECTION, (SdcId(3), process()), &request(1).0, &[2; 16], now).unwrap_err();
-        assert_eq!((reopened.code, reopened.fault), (RefusalCode::StaleGeneration, None), "an old life is no forger");
+        assert_eq!(
+            (reopened.code, reopened.fault),
+            (RefusalCode::StaleGeneration, None),
+            "a superseded session does not count as a bad token"
+        );
     }
 
     #[test]
@@ -324,7 +328,7 @@ mod tests {
         assert_eq!(
             ask(&mut sessions, Some(&per_io), IoIntent::Write),
             Err(RefusalCode::NotAllowed),
-            "the session's own"
+            "the session token is not a per-IO token"
         );
         let wrong = |token: Token| (token, RefusalCode::NotAllowed);
         let with = |plan| Token { plan: Some(plan), ..write.clone() };
@@ -341,7 +345,11 @@ mod tests {
             assert_eq!(ask(&mut sessions, Some(&token), IoIntent::Write), Err(code), "{token:?}");
         }
         assert_eq!(ask(&mut sessions, Some(&write), IoIntent::Write), Ok(TokenId(9)));
-        assert_eq!(ask(&mut sessions, Some(&write), IoIntent::Write), Err(RefusalCode::NotAllowed), "it was used");
+        assert_eq!(
+            ask(&mut sessions, Some(&write), IoIntent::Write),
+            Err(RefusalCode::NotAllowed),
+            "the token was already used"
+        );
         assert_eq!(ask(&mut sessions, Some(&write), IoIntent::Read), Err(RefusalCode::NotAllowed));
         assert_eq!(ask(&mut sessions, Some(&read), IoIntent::Read), Ok(TokenId(10)));
         let forged = [secret().sign(&read).0, vec![0]].concat();

@@ -5,20 +5,20 @@
 //! the MDMs' log time can jump ahead of such a server (it catches up with other servers after an outage), and a token
 //! issued after the jump would stay valid here longer by the length of the jump. A session therefore opens only if:
 //!
-//! - the newest timestamp is at most [`MAX_TIMESTAMP_AGE`] old. Tokens live 60 s, so during a quorum outage this rejects no
-//!   unexpired token issued before the outage (S21);
-//! - the token was issued at most [`MAX_TOKEN_LEAD`] after that timestamp. A later one shows that this server has lost contact
-//!   with a working leader.
+//! - the newest timestamp is at most [`MAX_TIMESTAMP_AGE`] old. Tokens live 60 s, so during a quorum outage this
+//!   rejects no unexpired token issued before the outage (S21);
+//! - the token was issued at most [`MAX_TOKEN_LEAD`] after that timestamp. A later one shows that this server has lost
+//!   contact with a working leader.
 //!
-//! **Bound.** Assume that a timestamp is accepted at most [`MAX_STAMP_DELAY`] after it was made (`daemon::liveness` drops a
-//! slower stream). Then, regardless of log time jumps and lost messages, no IO starts under a token of a revoked volume
-//! epoch later than [`MAX_REVOCATION_DELAY`] of real time (68.5 s) after the revoking command was applied. Proof, by the
-//! origin of the newest timestamp:
+//! **Bound.** Assume that a timestamp is accepted at most [`MAX_STAMP_DELAY`] after it was made (`daemon::heartbeat`
+//! drops a slower stream). Then, regardless of log time jumps and lost messages, no IO starts under a token of a
+//! revoked volume epoch later than [`MAX_REVOCATION_DELAY`] of real time (68.5 s) after the revoking command was
+//! applied. Proof, by the origin of the newest timestamp:
 //!
 //! - The leader that applied the command, or a later one, made it after the command. This server's log time is then at
 //!   least the command's, so every older token expires within 60 s plus the delay.
-//! - Any leader made it before the command. The token expires at most 60 s + `MAX_TOKEN_LEAD` after that timestamp in this
-//!   server's log time, which has been running since the timestamp arrived.
+//! - Any leader made it before the command. The token expires at most 60 s + `MAX_TOKEN_LEAD` after that timestamp in
+//!   this server's log time, which has been running since the timestamp arrived.
 //! - A deposed leader made it after the command. That leader's log time may be behind by any jump, so the timestamp is
 //!   no better than one from before the command. But a leader issues timestamps only while a quorum has answered a
 //!   message that it sent less than [`MAX_QUORUM_ACK_AGE`] ago, and no quorum answers messages sent after the command,
@@ -125,9 +125,13 @@ mod tests {
         assert_eq!(
             open(&issued(104_000), &map, leader_time(61)).err(),
             Some(RefusalCode::NotReady),
-            "nobody heard for 61 s"
+            "no leader contact for 61 s"
         );
-        assert_eq!(open(&issued(105_001), &map, leader_time(6)).err(), Some(RefusalCode::NotReady), "a leader went on");
+        assert_eq!(
+            open(&issued(105_001), &map, leader_time(6)).err(),
+            Some(RefusalCode::NotReady),
+            "the token is ahead of the last timestamp"
+        );
     }
 
     /// An injected bug that breaks the bound.
@@ -204,13 +208,13 @@ mod tests {
             assert!(overrun <= bound, "{overrun} ms after the revocation; seed {}", seed.wrapping_add(run));
             longest = longest.max(overrun);
         }
-        assert!(longest > bound / 2, "only {longest} ms: the test tries nothing");
+        assert!(longest > bound / 2, "the longest overrun is only {longest} ms, so the bound is not exercised");
         // Needs many runs: the old leader must catch up with a jump of its successor's time before the partition.
         let broken = |planted, limit| {
             let life = |run| overrun(&mut ChaCha8Rng::seed_from_u64(seed.wrapping_add(run)), planted);
             (0..20 * RUNS).any(|run| life(run) > limit)
         };
-        assert!(broken(InjectedBug::Trust, 2 * bound), "a server that trusts every token is not noticed");
-        assert!(broken(InjectedBug::Deposed, bound), "a leader that stamps on for ever is not noticed");
+        assert!(broken(InjectedBug::Trust, 2 * bound), "a server that trusts every token is not detected");
+        assert!(broken(InjectedBug::Deposed, bound), "a deposed leader that keeps issuing timestamps is not detected");
     }
 }

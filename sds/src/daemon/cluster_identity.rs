@@ -110,7 +110,7 @@ mod tests {
             assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
         }
         Identity::open(&dir).unwrap().save_cluster(other).unwrap();
-        assert_eq!(Identity::without_dir(&dir, ours).unwrap().cluster(), Some(other), "what is there counts");
+        assert_eq!(Identity::without_dir(&dir, ours).unwrap().cluster(), Some(other), "the existing file is used");
     }
 
     #[test]
@@ -123,13 +123,21 @@ mod tests {
         assert_eq!(Identity::open(dir.path()).unwrap().cluster(), Some(cluster));
         identity.save_generation(cluster, ClusterGeneration(7)).unwrap();
         identity.save_generation(cluster, ClusterGeneration(5)).unwrap();
-        assert_eq!(Identity::open(dir.path()).unwrap().generation(), ClusterGeneration(7), "never an older one again");
+        assert_eq!(
+            Identity::open(dir.path()).unwrap().generation(),
+            ClusterGeneration(7),
+            "the generation never decreases"
+        );
         std::fs::write(
             dir.path().join("identity.json"),
             r#"{"version":1,"cluster":"03030303-0303-0303-0303-030303030303"}"#,
         )
         .unwrap();
-        assert_eq!(Identity::open(dir.path()).unwrap().generation(), ClusterGeneration(0), "as older files say");
+        assert_eq!(
+            Identity::open(dir.path()).unwrap().generation(),
+            ClusterGeneration(0),
+            "older files have no generation"
+        );
         for bad in ["{", r#"{"version":2,"cluster":"03030303-0303-0303-0303-030303030303"}"#] {
             std::fs::write(dir.path().join("identity.json"), bad).unwrap();
             assert!(matches!(Identity::open(dir.path()), Err(SdsError::Identity { .. })));

@@ -1,4 +1,4 @@
-//! The configuration of an SDS: as written in its file, and as checked.
+//! The SDS configuration: its file format and its validation.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -18,7 +18,7 @@ pub struct ConfigFile {
     pub name: String,
     /// MDMs, host:port.
     pub mdm: Vec<Endpoint>,
-    /// Where `sds_local.db` and its identity are.
+    /// The directory for `sds_local.db` and the identity file.
     pub data_dir: PathBuf,
     /// Data plane.
     #[serde(default = "default_data")]
@@ -42,7 +42,7 @@ pub struct ConfigFile {
     /// release 0.2 rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_poll_us: Option<u64>,
-    /// Its devices.
+    /// The server's devices.
     #[serde(default)]
     pub device: Vec<DeviceFile>,
 }
@@ -56,21 +56,21 @@ pub struct DeviceFile {
     /// Size of a newly created file; ignored if the file exists.
     #[serde(default = "default_size_bytes")]
     pub size_bytes: u64,
-    /// Bytes of its journal when it is formatted. By default a 64th of the device, at least 64 MiB and at most 1 GiB.
+    /// The journal size at format time. Defaults to 1/64 of the device, at least 64 MiB and at most 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal_bytes: Option<u64>,
     /// The device's pool; empty means the first pool of the server's domain. Used only when the device first registers.
     #[serde(default)]
     pub pool: String,
-    /// Take all of a file's space when it is made, so that it cannot run out later.
+    /// Allocate all of a new file's space up front, so that it cannot run out later.
     #[serde(default)]
     pub preallocate: bool,
-    /// Take a file's space only as blocks are written. By default a chunk's whole megabyte is taken before its first
+    /// Allocate a file's space only as blocks are written. By default a chunk's whole MiB is allocated before its first
     /// write is acknowledged; without that a full file system takes the device out of service.
     #[serde(default)]
     pub sparse: bool,
-    /// Format a raw block device that is blank, so that a new disk comes into use at the next start. One that holds
-    /// anything is never formatted.
+    /// Format a blank raw block device, so that a new disk comes into use at the next start. A disk with any content is
+    /// never formatted.
     #[serde(default)]
     pub format_if_blank: bool,
     /// Allows backing storage whose space is not guaranteed: a thin volume or a copy-on-write file system.

@@ -129,7 +129,7 @@ mod tests {
         for greeted in [Peer::Replication(copy), Peer::Lease(copy), Peer::Move(copy)] {
             assert!(identity_matches(&certified(ProcessRole::Sds, 2), &greeted));
             assert!(!identity_matches(&certified(ProcessRole::Sds, 7), &greeted), "another server");
-            assert!(!identity_matches(&certified(ProcessRole::Sdc, 2), &greeted), "a client is no copy");
+            assert!(!identity_matches(&certified(ProcessRole::Sdc, 2), &greeted), "a client cannot act as a replica");
         }
         assert!(identity_matches(&certified(ProcessRole::Sdc, 2), &client));
         assert!(

@@ -379,11 +379,11 @@ mod tests {
         }
 
         async fn leave(&self, _: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveReply>, Status> {
-            Err(Status::unimplemented("not asked for"))
+            Err(Status::unimplemented("not called in this test"))
         }
 
         async fn report(&self, _: Request<pb::HealthReport>) -> Result<Response<pb::HealthReportReply>, Status> {
-            Err(Status::unimplemented("not asked for"))
+            Err(Status::unimplemented("not called in this test"))
         }
     }
 
@@ -397,19 +397,19 @@ mod tests {
         }
 
         async fn issue(&self, _: Request<pb::IssueTokensRequest>) -> Result<Response<pb::IssueTokensReply>, Status> {
-            Err(Status::unimplemented("not asked for"))
+            Err(Status::unimplemented("not called in this test"))
         }
 
         async fn ack(&self, _: Request<pb::AckTokensRequest>) -> Result<Response<pb::AckTokensReply>, Status> {
-            Err(Status::unimplemented("not asked for"))
+            Err(Status::unimplemented("not called in this test"))
         }
 
         async fn list(&self, _: Request<pb::ListTokensRequest>) -> Result<Response<pb::ListTokensReply>, Status> {
-            Err(Status::unimplemented("not asked for"))
+            Err(Status::unimplemented("not called in this test"))
         }
 
         async fn audit(&self, _: Request<pb::AuditTokensRequest>) -> Result<Response<pb::AuditTokensReply>, Status> {
-            Err(Status::unimplemented("not asked for"))
+            Err(Status::unimplemented("not called in this test"))
         }
     }
 
@@ -437,9 +437,9 @@ mod tests {
             leader: Default::default(),
         });
         let ended = tokio::time::timeout(Duration::from_secs(10), run(Arc::clone(&server))).await;
-        assert!(ended.is_ok(), "it went on asking");
+        assert!(ended.is_ok(), "the server kept retrying");
         assert!(server.takeover.why().unwrap().contains("not the one that registered last"));
-        assert_eq!(mdm.keys_asked.load(Ordering::Relaxed), 3, "the leader that was behind did not end it");
+        assert_eq!(mdm.keys_asked.load(Ordering::Relaxed), 3, "a lagging leader must not end the process");
         serving.abort();
     }
 
@@ -448,26 +448,26 @@ mod tests {
         let at = |ms| MonotonicTime::from_start(Duration::from_millis(ms));
         // Each reply lags 1.4 s more than the last; only the heartbeat's send time reveals the accumulated delay.
         assert_eq!(max_stamp_age(at(10_000), at(7_600), 4_000), Duration::from_secs(6));
-        assert_eq!(max_stamp_age(at(10_000), at(7_600), 0), Duration::from_millis(2_400), "an MDM of before");
+        assert_eq!(max_stamp_age(at(10_000), at(7_600), 0), Duration::from_millis(2_400), "an older MDM");
         assert_eq!(
             max_stamp_age(at(10_000), at(2_000), 9_990),
             Duration::from_millis(10),
-            "the first of a stream that was slow to open"
+            "the first reply on a stream that was slow to open"
         );
     }
 
     #[test]
     fn a_heartbeat_reports_how_long_replies_have_been_missing() {
         let answered = LastAnswered(AtomicU64::new(1_000));
-        assert_eq!(answered.unanswered_ms(0, 1_000), 0, "the first of a stream has none before it");
+        assert_eq!(answered.unanswered_ms(0, 1_000), 0, "the first heartbeat of a stream has no predecessor");
         answered.record(1_000);
         assert_eq!(answered.unanswered_ms(1_000, 2_000), 0);
         assert!(answered.is_unanswered(2_000));
-        assert_eq!(answered.unanswered_ms(2_000, 2_140), 1_140, "that was when this server last heard the leader");
+        assert_eq!(answered.unanswered_ms(2_000, 2_140), 1_140, "counted from the last answered heartbeat");
         answered.record(2_140);
         assert_eq!(answered.unanswered_ms(2_140, 3_140), 0, "the answer was only late");
         answered.record(0);
-        assert!(!answered.is_unanswered(3_140), "an MDM of before");
+        assert!(!answered.is_unanswered(3_140), "an older MDM");
     }
 
     #[test]
@@ -476,8 +476,8 @@ mod tests {
         let counted = SharedLogTime::default();
         assert_eq!(counted.now_ms(at(5)), 0, "nothing before the first stamp");
         counted.observe(3, LogTime(10_000), at(5));
-        assert_eq!(counted.clone().now_ms(at(605)), 610_000, "the streams of other leaders share it");
+        assert_eq!(counted.clone().now_ms(at(605)), 610_000, "clones share the log time");
         counted.observe(4, LogTime(11_000), at(605));
-        assert_eq!(counted.now_ms(at(606)), 611_000, "a leader that lost the outage does not turn it back");
+        assert_eq!(counted.now_ms(at(606)), 611_000, "log time never goes back after an outage");
     }
 }

@@ -173,7 +173,8 @@ impl Registration<'_> {
         Ok((DeviceId(id), Revision(reply.revision)))
     }
 
-    /// Introduces this server. A restored cluster gets the catalog first, because it may not know the server or its devices.
+    /// Introduces this server. A restored cluster gets the catalog first, because it may not know the server or its
+    /// devices.
     async fn introduction(&self, identity: &Identity) -> Result<Registered, RegistrationError> {
         loop {
             let offered_to = self.offered_to.load(Ordering::Relaxed);

@@ -7,7 +7,8 @@ use super::ALIGNMENT;
 
 /// A growable-to-capacity, zero-padded, aligned buffer.
 pub struct AlignedBuffer {
-    /// Never reallocated after `with_capacity`, so that `start` stays aligned. Memory is not cleared before it is filled.
+    /// Never reallocated after `with_capacity`, so that `start` stays aligned. Memory is not cleared before it is
+    /// filled.
     storage: Vec<u8>,
     start: usize,
 }

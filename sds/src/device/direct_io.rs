@@ -151,7 +151,7 @@ mod tests {
         for cuts in [&[aligned, aligned + LARGE][..], &[aligned + 1, aligned + 1 + LARGE], &[0, 7, LARGE]] {
             let pieces: Vec<_> = cuts.windows(2).map(|cut| bytes.slice(cut[0]..cut[1])).collect();
             assert!(direct.try_write(0, &pieces).unwrap());
-            assert!(std::fs::read(&file).unwrap() == pieces.concat(), "cut at {cuts:?}");
+            assert!(std::fs::read(&file).unwrap() == pieces.concat(), "split at {cuts:?}");
         }
         for (offset, length) in [(0, LARGE - ALIGNMENT), (512, LARGE), (0, LARGE + 512)] {
             assert!(!direct.try_write(offset, &[bytes.slice(..length)]).unwrap(), "{length} bytes at {offset}");

@@ -7,7 +7,7 @@
 //!
 //! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
 //! write and fdatasync, and no page cache used). Small data IO is buffered, so that recent data is served from memory;
-//! large IO mostly bypasses the cache (`direct`). Durable and buffered writes never touch the same bytes.
+//! large IO mostly bypasses the cache (`direct_io`). Durable and buffered writes never touch the same bytes.
 
 use std::{
     fs::{File, OpenOptions},

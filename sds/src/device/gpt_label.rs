@@ -1,13 +1,14 @@
-//! The label that shows other programs that a raw disk is in use: a GPT (UEFI specification, chapter 5) with one partition, named
-//! `pflex` and of our own type. The server never reads it and goes on using the whole disk.
+//! The label that shows other programs that a raw disk is in use: a GPT (UEFI specification, chapter 5) with one
+//! partition, named `pflex` and of our own type. The server never reads it and goes on using the whole disk.
 //!
-//! It takes only bytes that the store leaves free: the first MiB from byte 446 on, and the sectors after the last unit. Three cases
-//! need care:
+//! It takes only bytes that the store leaves free: the first MiB from byte 446 on, and the sectors after the last unit.
+//! Three cases need care:
 //!
 //! - The partition would look blank itself, so it starts with a second, empty GPT.
-//! - A device-mapper volume gets no partition: udev maps those of a multipath disk, which claims the disk before the server can.
-//! - A disk formatted by release 0.3 may have data up to its last sector. It gets the protective MBR alone, because firmware
-//!   restores a missing backup GPT, and would overwrite that data.
+//! - A device-mapper volume gets no partition: udev maps those of a multipath disk, which claims the disk before the
+//!   server can.
+//! - A disk formatted by release 0.3 may have data up to its last sector. It gets the protective MBR alone, because
+//!   firmware restores a missing backup GPT, and would overwrite that data.
 
 use bytes::Bytes;
 use uuid::{Uuid, uuid};

@@ -143,7 +143,7 @@ mod tests {
         run(device.as_ref(), Op::Discard { offset: 0, length: 4096 }).unwrap();
         run(device.as_ref(), Op::Read { offset: 1 << 20, length: 1 }).unwrap_err();
         let counts = [&meter.reads, &meter.writes, &meter.syncs].map(|kind| kind.snapshot().count());
-        assert_eq!((counts, meter.completed().0), ([2, 0, 1], 3), "a discard says nothing of a disk");
+        assert_eq!((counts, meter.completed().0), ([2, 0, 1], 3), "a discard is not tracked");
         let now = MonotonicTime::now();
         assert_eq!(meter.oldest_in_flight(now), None);
         faulty.inject(Fault { kind: OpKind::Read, after: 0, within: None, effect: FaultEffect::Delay });
@@ -152,7 +152,7 @@ mod tests {
         let later = MonotonicTime::from_start(now.since_boot() + Duration::from_secs(3600));
         assert!(
             meter.oldest_in_flight(later).is_some_and(|age| age > Duration::from_secs(3500)),
-            "others went past it"
+            "later operations have completed"
         );
         faulty.release();
         assert_eq!((meter.oldest_in_flight(later), meter.reads.snapshot().count()), (None, 3));

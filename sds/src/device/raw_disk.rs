@@ -1,8 +1,8 @@
 //! Raw block devices: the exclusive claim, discards, and which paths can only mean a disk.
 //!
-//! `O_EXCL` keeps out a second server, `mount`, `mkfs`, LVM and md, on the disk and on its partitions. Release 0.3 knows only an
-//! exclusive `flock`, so the claim also takes a `flock`. That one is shared, because udev holds a shared one whenever it probes
-//! the disk, and ignores the events of a disk that is locked exclusively.
+//! `O_EXCL` keeps out a second server, `mount`, `mkfs`, LVM and md, on the disk and on its partitions. Release 0.3
+//! knows only an exclusive `flock`, so the claim also takes a `flock`. That one is shared, because udev holds a shared
+//! one whenever it probes the disk, and ignores the events of a disk that is locked exclusively.
 
 use std::{
     fs::{File, OpenOptions},
@@ -65,8 +65,8 @@ impl ClaimedDisk {
         Ok(Self { file, layout })
     }
 
-    /// Sends TRIM or UNMAP. Punching a hole in a block device would write zeros instead, or fail on a disk that cannot do that
-    /// cheaply. Only the claiming descriptor may discard: older kernels refuse any other with `EBUSY`.
+    /// Sends TRIM or UNMAP. Punching a hole in a block device would write zeros instead, or fail on a disk that cannot
+    /// do that cheaply. Only the claiming descriptor may discard: older kernels refuse any other with `EBUSY`.
     #[expect(unsafe_code, reason = "rustix has no BLKDISCARD")]
     pub(super) fn discard(&self, offset: u64, length: u64) -> Result<(), Errno> {
         // SAFETY: BLKDISCARD reads two `u64`, offset and length in bytes, through its pointer, and writes no memory.

@@ -165,7 +165,7 @@ mod tests {
             let known =
                 Command::new(make[0]).arg("--version").output().or_else(|_| Command::new(make[0]).arg("-V").output());
             if !is_root || known.is_err() {
-                println!("SKIPPED: it takes root and {}", make[0]);
+                println!("SKIPPED: needs root and {}", make[0]);
                 return None;
             }
             let dir = tempfile::tempdir().unwrap();
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(device_risk(&others).unwrap(), Some(SpaceRisk::CopyOnWrite("btrfs")));
         mounted.fill();
         overwrite(&ours).unwrap();
-        assert!(overwrite(&others).is_err(), "else this proves nothing");
+        assert!(overwrite(&others).is_err(), "the test's precondition does not hold");
     }
 
     #[test]
@@ -243,7 +243,7 @@ mod tests {
         drop(FileDevice::open(&configs[0]).unwrap());
         mounted.fill();
         overwrite(&paths[0]).unwrap();
-        assert!(overwrite(&paths[1]).is_err(), "else this proves nothing");
+        assert!(overwrite(&paths[1]).is_err(), "the test's precondition does not hold");
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
             assert_eq!(file_system_risk(magic, false), None, "{magic:x}");
         }
         assert_eq!(file_system_risk(BTRFS, false), Some(SpaceRisk::CopyOnWrite("btrfs")));
-        assert_eq!(file_system_risk(BTRFS, true), None, "it is written in place");
+        assert_eq!(file_system_risk(BTRFS, true), None, "a NOCOW file is overwritten in place");
         assert_eq!(file_system_risk(ZFS, true), Some(SpaceRisk::CopyOnWrite("ZFS")));
         assert_eq!(file_system_risk(BCACHEFS, true), Some(SpaceRisk::CopyOnWrite("bcachefs")));
     }

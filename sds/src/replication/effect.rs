@@ -58,7 +58,7 @@ pub enum Effect<D> {
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
-        /// The blocks. The image's version is ignored.
+        /// The blocks. The delta's version is ignored.
         image: ChunkDelta<D>,
     },
     /// Set the version of a chunk that equals the primary's, and clear its unsynced mark.
@@ -134,8 +134,8 @@ pub enum Effect<D> {
         /// The tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
     },
-    /// Read the chunk's version and those blocks whose checksums differ from these, a mebibyte of them at most; answered by
-    /// `DeltaRead`. A driver that limits resync memory delays these.
+    /// Read the chunk's version and those blocks whose checksums differ from these, a mebibyte of them at most;
+    /// answered by `DeltaRead`. A driver that limits resync memory delays these.
     ReadDelta {
         /// The attempt.
         round: Round,

@@ -234,7 +234,8 @@ pub enum Event<D> {
     },
     /// The device deleted its stale replica of this PG, which is placed elsewhere. This replica is empty.
     ReplicaDeleted,
-    /// Lets the primary resync one more chunk, in response to [`super::ResyncDemand::wants_permit`]. Ignored if there is no resync.
+    /// Lets the primary resync one more chunk, in response to [`super::ResyncDemand::wants_permit`]. Ignored if there
+    /// is no resync.
     SyncPermit,
     /// Time has passed; at least every `limits::TICK`.
     Tick {

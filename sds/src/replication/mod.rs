@@ -1,9 +1,9 @@
 //! Replication and resync: one replica of a placement group (PG), as a state machine without I/O.
 //!
 //! This is the primary/secondary protocol of PacificA (Lin et al., 2008), with the MDM as its configuration manager. It
-//! implements rules S1-S7 and S10 of `docs/dev/data-safety.md`, and L8-L11 and L14 of `docs/dev/snapshot-design.md`; comments
-//! cite each rule at its code. [`Pg::handle`] takes the time and one [`Event`] and appends [`Effect`]s. The caller,
-//! called the driver, owns sockets, timers and the store. `sim` runs whole clusters from a seed.
+//! implements rules S1-S7 and S10 of `docs/dev/data-safety.md`, and L8-L11 and L14 of `docs/dev/snapshot-design.md`;
+//! comments cite each rule at its code. [`Pg::handle`] takes the time and one [`Event`] and appends [`Effect`]s. The
+//! caller, called the driver, owns sockets, timers and the store. `testing::sim` runs whole clusters from a seed.
 //!
 //! Reading order: [`types`], [`event`], [`effect`], [`message`], then [`pg_replica`] and the roles it dispatches to.
 //!

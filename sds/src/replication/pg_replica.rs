@@ -1,6 +1,6 @@
 //! One replica of a placement group: receives events, tracks its role, and fences by epoch and incarnation.
 //!
-//! This module only dispatches; `primary`, `backup` and `joiner` implement the roles.
+//! This module only dispatches; `primary`, `secondary` and `rebuild::resync_target` implement the roles.
 
 use std::sync::Arc;
 
@@ -144,7 +144,7 @@ impl<D: Clone> Pg<D> {
             caught_up: false,
             behind: false,
             jitter: 0,
-            // Rounds rise over all lives of the device, so no delayed message of an earlier one fits.
+            // Rounds increase across incarnations, so a delayed message from an earlier one never matches.
             last_round: Round(own.incarnation.0 << 32),
             trees: Arc::default(),
             reserved_blocks: ReservedBlocks::default(),
@@ -461,7 +461,7 @@ impl<D: Clone> Pg<D> {
         if message.epoch > base.epoch() {
             // Acted upon once the configuration is known, not before.
             cx.emit(Effect::FetchConfig { pg: base.id, at_least: message.epoch });
-            if base.injected.is(Bug::HandBackBeforeLeaving) {
+            if base.injected.is(Bug::ReturnLeasesTooEarly) {
                 let early = Message { epoch: message.epoch, ..base.message(message.from, Body::ReturnLeases) };
                 cx.emit(Effect::Send(early));
             }

@@ -61,7 +61,7 @@ pub enum RunContent<D> {
 }
 
 impl<D> RunContent<D> {
-    /// Returns the bytes of a `Data` fill.
+    /// Returns the bytes of a `Data` run.
     pub const fn data(&self) -> Option<&D> {
         match self {
             Self::Data(data) => Some(data),
@@ -151,8 +151,8 @@ impl StackWrites {
 }
 
 impl<D> WriteWindow<D> {
-    /// Returns whether ordering this write could make in-sync replicas differ by more than `limit` blocks (1 MiB) of the
-    /// chunk stack (L9). Writes to a single layer never can.
+    /// Returns whether ordering this write could make in-sync replicas differ by more than `limit` blocks (1 MiB) of
+    /// the chunk stack (L9). Writes to a single layer never can.
     pub(super) fn would_diverge(&self, stack: ChunkId, layer: LayerId, extent: Extent, limit: u32) -> bool {
         self.stack_writes(stack)
             .is_some_and(|there| there.layer != Some(layer) && there.blocks + blocks(extent) > limit)

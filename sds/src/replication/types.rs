@@ -356,7 +356,7 @@ pub enum PgRejection {
     /// No in-sync replica can read the data.
     #[error("the data is unreadable on every in-sync replica")]
     Unreadable,
-    /// The local read failed, but another in-sync replica may have the data (see `repairs`).
+    /// The local read failed, but another in-sync replica may have the data (see `scrub::block_repair`).
     #[error("the data is unreadable on the primary; another replica may still have it")]
     Unrepaired,
     /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (S14).

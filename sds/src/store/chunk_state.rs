@@ -1,8 +1,8 @@
 //! A chunk in memory: its durable state (`stable`) and the changes on top that are not durable yet (`pending`).
 //!
 //! Reads see both. A checkpoint captures only the durable state, so it never overwrites referenced bytes with data that
-//! the journal could still lose (S13). The same code (`fold`) applies a record to `stable` after its journal write
-//! completes and during replay.
+//! the journal could still lose (S13). The same code (`Stable::apply`) applies a record to `stable` after its journal
+//! write completes and during replay.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -260,14 +260,14 @@ pub(super) struct Chunk {
     pub(super) pending: VecDeque<Pending>,
     /// Whether the chunk has a unit once all pending changes are applied.
     pub(super) claimed: bool,
-    /// A direct write to the data area is in flight; later changes of this chunk wait in `held`.
+    /// A direct write to the data area is in flight; later changes of this chunk wait in `blocked`.
     pub(super) placing: bool,
     pub(super) blocked: VecDeque<super::write_pipeline::Work>,
     /// `stable` with all pending changes applied. Kept only while a chunk stack with layers has pending changes.
     visible: Option<Box<Stable>>,
 }
 
-const _: () = assert!(size_of::<Chunk>() <= 200, "there is one in memory for each MiB, beside 1 KiB of checksums");
+const _: () = assert!(size_of::<Chunk>() <= 200, "one entry per MiB is kept in memory, so it must stay small");
 
 /// Where a block's bytes are.
 #[derive(Clone, Debug)]

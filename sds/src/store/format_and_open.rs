@@ -109,8 +109,8 @@ pub struct OpenReport {
 }
 
 impl Store {
-    /// Creates a device's files (see [`FileConfig::default_layout`]) and formats them. `size` is the total size; a block device
-    /// uses its own size instead. On failure the created files are removed.
+    /// Creates a device's files (see [`FileConfig::default_layout`]) and formats them. `size` is the total size; a
+    /// block device uses its own size instead. On failure the created files are removed.
     ///
     /// # Errors
     /// If the device is already formatted or cannot be created. An existing device is untouched.
@@ -373,8 +373,8 @@ impl Store {
     }
 
     /// Upgrades the superblock to the layered format, so that earlier builds refuse the device instead of reading only
-    /// layer 0. Blocks like [`Self::mark_registered`], once per device. The first change above layer 0 triggers it, because
-    /// a joining replica can receive such writes before it learns of any snapshot.
+    /// layer 0. Blocks like [`Self::mark_registered`], once per device. The first change above layer 0 triggers it,
+    /// because a joining replica can receive such writes before it learns of any snapshot.
     pub(super) fn allow_layers(&mut self) -> Result<(), OpenError> {
         if self.superblock.layered {
             return Ok(());

@@ -4,22 +4,22 @@
 //! durable when [`Store::poll_durable`] reports it. The owner awaits [`Store::durable`] in its loop, which also drives
 //! background work.
 //!
-//! Write path: `apply` validates a change and makes it visible -> it waits in a lane (client or replication queue) for
-//! ring space (S24) -> large data is written directly to unreferenced blocks and synced -> all queued records go to the
-//! journal in one durable write (group commit; the write is a *journal group*) -> the change is applied to the durable
-//! state and reported -> a checkpoint writes it to the data area and `sds_local.db` and frees its ring space (S13).
+//! Write path: `Store::apply` validates a change and makes it visible -> it waits in a lane (client or replication
+//! queue) for ring space (S24) -> large data is written directly to unreferenced blocks and synced -> all queued
+//! records go to the journal in one durable write (group commit; the write is a *journal group*) -> the change is
+//! applied to the durable state and reported -> a checkpoint writes it to the data area and `sds_local.db` and frees
+//! its ring space (S13).
 //!
 //! **Invariant (S13):** bytes that durable metadata references are overwritten only by bytes that the journal holds.
 //! **Invariant (S4):** a change is either refused without any effect or made in full. A chunk's changes become durable
 //! in call order; changes of different chunks may be reordered.
 //! **Invariant:** a failed write, flush or commit poisons the store; nothing is retried.
 //!
-//! A *unit* is a 1 MiB extent of the data area. A *chunk stack* (`place` in identifiers) is all layers of one MiB of a
-//! volume tree. PG stands for placement group.
+//! A *unit* is a 1 MiB extent of the data area. A *chunk stack* is all layers of one MiB of a volume tree.
+//! PG stands for placement group.
 //!
-//! Reading order: `types`, `error`, `superblock`, `ring`, `record`, `chunk`, `pg`, `space`, `meta`, `note`, `config`,
-//! `open`, `recovered`, `apply`, `pipeline`, `checkpoint`, `marks`, `read`, `sort`; then, for snapshot layers,
-//! `layers`, `packed`, `layered`, `through`, `compact`, `place`, `trees`.
+//! Reading order: `types`, `error`, `superblock`, `journal`, `chunk_state`, `pg_state`, `space_allocator`, `meta`,
+//! `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then `layers` for snapshots.
 
 mod block_bitmap;
 mod chunk_state;
@@ -210,8 +210,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Bytes that can still be written when `spare` units are kept back. Holes in packed units count: blocks of layers above 0
-    /// use them directly, and compaction turns them into whole units for new chunks.
+    /// Bytes that can still be written when `spare` units are kept back. Holes in packed units count: blocks of layers
+    /// above 0 use them directly, and compaction turns them into whole units for new chunks.
     pub fn free_bytes(&self, spare: usize) -> u64 {
         let (unit, block) = (u64::from(CHUNK_SIZE), u64::from(BLOCK_SIZE));
         (u64::from(self.units_available) * unit + self.blocks_packed * block).saturating_sub(spare as u64 * unit)

@@ -146,8 +146,8 @@ impl Store {
         self.remove_chunks(pg, &chunks)
     }
 
-    /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number removed;
-    /// 0 means that none are left. Skips unsynced chunks, because a resync is writing them.
+    /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number
+    /// removed; 0 means that none are left. Skips unsynced chunks, because a resync is writing them.
     ///
     /// # Errors
     /// Only when the store is poisoned.

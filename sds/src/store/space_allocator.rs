@@ -48,13 +48,13 @@ pub(super) struct UnitAllocator {
     in_use: bool,
     /// The file system is full: preallocating a single unit failed, and none has succeeded since.
     fs_full: bool,
-    /// Preallocation should be retried despite `refused`.
+    /// Preallocation should be retried despite `fs_full`.
     retry: bool,
     /// Maximum units of the next preallocation.
     batch: u32,
     reserved: BTreeMap<PgId, BTreeSet<ChunkId>>,
     reserved_count: usize,
-    /// Free units held for slot reservations of layers above 0 (see `packed`).
+    /// Free units held for slot reservations of layers above 0 (see `layers::slot_allocator`).
     pub(super) for_slots: usize,
     pub(super) quarantine: Vec<Quarantined>,
     /// Number of whole units in `quarantine`. Cached because the data thread reads it in every loop iteration.
@@ -299,13 +299,16 @@ mod tests {
     fn units_are_preallocated_in_runs_lowest_first() {
         let mut space = UnitAllocator::new(300, true, [UnitId(10)].into_iter()).unwrap();
         assert_eq!(space.available(), 299);
-        assert_eq!(space.next_preallocation(), Some((UnitId(0), 10)), "up to the one in use");
-        assert_eq!(space.next_preallocation(), None, "one at a time");
+        assert_eq!(space.next_preallocation(), Some((UnitId(0), 10)), "the run ends at the unit in use");
+        assert_eq!(space.next_preallocation(), None, "one preallocation at a time");
         assert!(!space.on_preallocated(true));
         assert_eq!(space.next_preallocation(), Some((UnitId(11), BATCH)));
         space.on_preallocated(true);
         assert!(!preallocate(&mut space, 1000));
-        assert!((PREALLOCATE_AHEAD..PREALLOCATE_AHEAD + BATCH as usize).contains(&space.free.len()), "enough is ahead");
+        assert!(
+            (PREALLOCATE_AHEAD..PREALLOCATE_AHEAD + BATCH as usize).contains(&space.free.len()),
+            "enough units are preallocated"
+        );
         assert_eq!(space.allocate(PgId::default(), id(0)), Some(UnitId(0)));
         assert_eq!(space.available(), 298);
     }
@@ -314,20 +317,24 @@ mod tests {
     fn a_full_file_system_leaves_only_preallocated_units_until_a_discard_or_retry() {
         let mut space = UnitAllocator::new(200, true, std::iter::empty()).unwrap();
         assert!(preallocate(&mut space, 91), "news");
-        assert_eq!((space.available(), space.unbackable()), (91, 109), "the last ones one by one");
+        assert_eq!((space.available(), space.unbackable()), (91, 109), "the last units are preallocated one by one");
         assert!(!space.reserve(PgId::default(), id(199), 91), "kept");
         (0..91).for_each(|index| assert!(space.reserve(PgId::default(), id(index), 0)));
         assert!(!space.reserve(PgId::default(), id(91), 0), "full");
         (0..91).for_each(|index| {
-            assert!(space.allocate(PgId::default(), id(index)).is_some(), "what is reserved is there")
+            assert!(space.allocate(PgId::default(), id(index)).is_some(), "a reserved unit can be allocated")
         });
         assert_eq!(space.allocate(PgId::default(), id(150)), None);
-        assert_eq!(space.next_preallocation(), None, "not asked in vain");
+        assert_eq!(space.next_preallocation(), None, "no preallocation until a retry is allowed");
         space.allow_retry();
-        assert_eq!((space.next_preallocation(), space.available()), (Some((UnitId(91), 1)), 0), "hope is no space");
-        assert!(!space.on_preallocated(false), "no news");
+        assert_eq!(
+            (space.next_preallocation(), space.available()),
+            (Some((UnitId(91), 1)), 0),
+            "a pending retry adds no space"
+        );
+        assert!(!space.on_preallocated(false), "a full file system is reported once");
         space.deallocate(UnitId(4), false);
-        assert_eq!(space.available(), 1, "this one never lost its space");
+        assert_eq!(space.available(), 1, "an undiscarded unit stays preallocated");
         space.deallocate(UnitId(3), true);
         assert_eq!(
             (space.next_preallocation(), space.available()),
@@ -351,9 +358,9 @@ mod tests {
         assert!(space.next_preallocation().is_some());
         assert!(
             preallocate(&mut space, 0) | space.on_preallocated(false) | preallocate(&mut space, 0),
-            "it is known before they are written"
+            "the full file system is detected before the units are written"
         );
-        assert_eq!(space.available(), 16, "those of the first allocation");
+        assert_eq!(space.available(), 16, "only the units of the first preallocation");
         space.allow_retry();
         preallocate(&mut space, 1000);
         assert!(space.used_unbacked.is_empty() && space.unbackable() == 0);
@@ -377,7 +384,7 @@ mod tests {
     fn units_in_use_at_open_are_preallocated_gradually_and_detect_a_full_file_system() {
         let mut space = UnitAllocator::new(3000, true, (0..2000).map(UnitId)).unwrap();
         assert!(!preallocate(&mut space, 5000));
-        assert_eq!(space.old.len(), 2000, "what is to come goes first, and the rest when the owner looks");
+        assert_eq!(space.old.len(), 2000, "free units are preallocated first, old ones after `allow_retry`");
         space.allow_retry();
         assert!(!preallocate(&mut space, 5000));
         assert_eq!(space.old.len(), 2000 - (OLD_BATCHES * BATCH) as usize);
@@ -391,7 +398,7 @@ mod tests {
             (space.old.len(), space.unbackable()),
             (2000 - (OLD_BATCHES * BATCH) as usize - 31, space.unbacked.len())
         );
-        assert_eq!(space.available(), space.free.len(), "only what is backed");
+        assert_eq!(space.available(), space.free.len(), "only preallocated units are available");
         for _ in 0..3 {
             space.allow_retry();
             preallocate(&mut space, 5000);
@@ -408,7 +415,7 @@ mod tests {
         assert!(preallocate(&mut space, 4), "news");
         assert_eq!((space.reserved(), space.available()), (4, 0));
         let taken = (0..20).filter(|index| space.allocate(group(index % 3), id(u64::from(*index))).is_some());
-        assert_eq!(taken.count(), 4, "what is left of it is there, and nothing is taken on trust");
+        assert_eq!(taken.count(), 4, "only reservations with preallocated units remain");
         assert!(space.used_unbacked.is_empty());
         assert_eq!((space.reserved(), space.reserved.len()), (0, 0));
     }

@@ -233,7 +233,8 @@ impl Superblock {
             (Err(newer @ OpenError::NewerFormat { .. }), _) | (_, Err(newer @ OpenError::NewerFormat { .. })) => {
                 Err(newer)
             }
-            // A blank or misplaced copy is not a torn one: with two files it means that one of them is not this device's.
+            // A blank or misplaced copy is not a torn one: with two files it means that one of them is not this
+            // device's.
             (Ok(_), Err(OpenError::NotFormatted | OpenError::Misplaced { .. }))
             | (Err(OpenError::NotFormatted | OpenError::Misplaced { .. }), Ok(_))
                 if front_bytes.is_some() =>

@@ -528,7 +528,7 @@ impl Store {
         let mut freed = Vec::new();
         let layers = chunk.stable.layers();
         let first = chunk.apply_oldest(placed, number, &mut freed);
-        debug_assert_eq!(first, Some(work.ticket), "in the order of the calls");
+        debug_assert_eq!(first, Some(work.ticket), "changes become durable in call order");
         self.layers = self.layers + chunk.stable.layers() - layers;
         if chunk.is_removed() {
             self.chunks.remove(&id);

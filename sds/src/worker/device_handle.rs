@@ -275,7 +275,7 @@ mod tests {
         faulty.inject(Fault { kind: OpKind::Sync, after: 0, within: None, effect: FaultEffect::Delay });
         device.submit(Op::Sync, Box::new(drop));
         assert_eq!([told(500), told(5_000), told(20_000)], [(false, false), (true, false), (true, true)]);
-        assert_eq!(counters.progress(), 1, "the leader finds no progress before that");
+        assert_eq!(counters.progress(), 1, "the hung operation adds no progress");
         faulty.release();
         assert_eq!((told(20_000), counters.progress()), ((false, false), 2));
     }
@@ -339,7 +339,7 @@ mod stuck_tests {
         worker.pgs.push(pg, Event::Write(write));
         worker.run_cores();
         worker.publish();
-        assert_eq!(counters.stuck_pg_count(), None, "it is being written");
+        assert_eq!(counters.stuck_pg_count(), None, "the write is in flight");
         while worker.store.poison().is_none() {
             let durable = worker.store.durable().await;
             worker.on_durable(durable);

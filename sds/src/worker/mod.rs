@@ -7,11 +7,11 @@
 //! Each concern is a component with private state:
 //! - client IO: `ClientIo` (sessions) and `Requests`;
 //! - peers: `Links`, `LeaseRenewal` and `DeadPeerDetector`;
-//! - snapshots: `HeadLayers`, `Barriers` and `Merging`;
-//! - garbage collection: `DeletedVolumeGc` and `Departed`;
-//! - `Memory`, `Resync`, `Scrub`, `PgSplit`, `Moves` and `Census`.
+//! - snapshots: `HeadLayers`, `Barriers` and `LayerMerger`;
+//! - garbage collection: `DeletedVolumeGc` and `StaleReplicaGc`;
+//! - `PersistedConfigs`, `ResyncThrottle`, `ScrubScheduler`, `PgSplit`, `VolumeMoves` and `UsageAccounting`.
 //!
-//! `StoreWriter`, `DiskReader` and `Placement` only borrow. A method's parameters name everything else that it may
+//! `StoreWriter`, `DiskReader` and `ConfigStager` only borrow. A method's parameters name everything else that it may
 //! touch: most often `Env` (always read-only), the store and the `PgTable`. No component sees `Worker` or runs the
 //! cores; it queues events in the `PgTable`. If the cores must run between two steps, the component returns and
 //! `Worker` continues.

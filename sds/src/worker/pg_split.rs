@@ -2,8 +2,8 @@
 //! effect.
 //!
 //! One map brings the larger count and the next epoch of every PG. Until the running checkpoint is over and no change
-//! waits for one, the PGs carry on as if the map had arrived later ([`PendingSplit`]). Then the replication cores give up
-//! their roles. Once their changes are durable, the event loop waits for one small commit in which the store splits.
+//! waits for one, the PGs carry on as if the map had arrived later ([`PendingSplit`]). Then the replication cores give
+//! up their roles. Once their changes are durable, the event loop waits for one small commit in which the store splits.
 //! Each child PG inherits its parent's state. Only then are the new configurations applied: the old primary has
 //! stopped, and every chunk is found in the right PG.
 
@@ -191,7 +191,10 @@ impl SplitPlan {
         scrub.on_pg_split(into, from);
         if from < into.pg_count {
             let took_ms = begun.elapsed().as_millis();
-            tracing::info!(device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "PG split finished");
+            tracing::info!(
+                device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms,
+                "PG split finished"
+            );
         }
     }
 }
@@ -309,7 +312,7 @@ mod tests {
             assert_eq!(
                 worker.store.pg_count(),
                 Some(PoolPgCount { pool: PoolId(1), pg_count: 2 }),
-                "it learned how many there were"
+                "the store records the PG count"
             );
             assert!(matches!(worker.pgs[&pg(0)].core.status().role, RoleName::Opening { .. }));
             // A primary that split earlier sends a message for a PG that is still unknown here.
@@ -327,21 +330,17 @@ mod tests {
                 let here = in_group(8, index);
                 let found: BTreeMap<u64, ()> =
                     worker.store.versions(pg(index), None).iter().map(|entry| (entry.chunk.index.0, ())).collect();
-                assert_eq!(found.into_keys().collect::<Vec<_>>(), here, "group {index}");
+                assert_eq!(found.into_keys().collect::<Vec<_>>(), here, "PG {index}");
                 let is_partially_deleted = index % 2 == 1;
-                assert_eq!(
-                    worker.stale_replicas.is_partially_deleted(pg(index)),
-                    is_partially_deleted,
-                    "group {index}"
-                );
-                assert_eq!(worker.configs.has_row(pg(index)), !is_partially_deleted, "group {index}");
+                assert_eq!(worker.stale_replicas.is_partially_deleted(pg(index)), is_partially_deleted, "PG {index}");
+                assert_eq!(worker.configs.has_row(pg(index)), !is_partially_deleted, "PG {index}");
                 if is_partially_deleted {
                     continue;
                 }
                 let status = worker.pgs[&pg(index)].core.status();
-                assert_eq!(status.epoch, Epoch(5), "group {index}");
+                assert_eq!(status.epoch, Epoch(5), "PG {index}");
                 let whole = in_group(2, 0);
-                assert_eq!(status.last, Sequence(*whole.last().unwrap()), "no sequence is given twice");
+                assert_eq!(status.last, Sequence(*whole.last().unwrap()), "no sequence is reused");
                 assert_eq!(status.committed, Sequence(whole.last().unwrap() / 2));
                 let known = worker.store.operations(pg(index));
                 assert_eq!(known.entries.iter().map(|entry| entry.chunk.index.0).collect::<Vec<_>>(), here);
@@ -362,17 +361,17 @@ mod tests {
             assert_eq!(
                 worker.pgs[&pg(0)].core.status().epoch,
                 Epoch(5),
-                "half of a group acts in nothing of the whole's"
+                "a child PG never acts in its parent's configuration"
             );
             worker.on_configs_persisted(Ok(()));
             worker.run_cores();
             assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8));
-            assert!(worker.stale_replicas.is_partially_deleted(pg(9)), "half of what is gone is gone");
+            assert!(worker.stale_replicas.is_partially_deleted(pg(9)), "the child of a deleted replica is deleted too");
             // A map with the PG count from before the split.
             assert_eq!(worker.env.counters.warning(), None);
             apply_map(&mut worker, map(4, 9, own)).await;
-            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8), "nothing of it is followed");
-            let why = worker.env.counters.warning().expect("a beat says why");
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8), "the old map is ignored");
+            let why = worker.env.counters.warning().expect("the heartbeat gives the reason");
             assert!(why.contains("more placement groups"), "{why}");
             apply_map(&mut worker, map(16, 10, own)).await;
             assert_eq!((worker.env.counters.warning(), worker.pgs[&pg(0)].core.status().epoch), (None, Epoch(10)));
@@ -409,12 +408,12 @@ mod tests {
             delay(OpKind::Write);
             worker.store.housekeeping();
             worker.store.housekeeping();
-            assert!(!worker.store.is_checkpoint_idle(), "a checkpoint runs, and the disk takes its time");
+            assert!(!worker.store.is_checkpoint_idle(), "a checkpoint is running on a slow disk");
 
             worker.on_map(Arc::new(map(8, 5, own)));
-            assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
+            assert!(worker.advance_split().now_or_never().is_some(), "the event loop is not blocked");
             assert_eq!(count(&worker), Some(2));
-            assert!(matches!(role(&worker), RoleName::Opening { .. }), "the group goes on");
+            assert!(matches!(role(&worker), RoleName::Opening { .. }), "the PG keeps its role");
             assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(4));
             // A newer map with the same count neither cancels the split nor takes effect.
             worker.on_map(Arc::new(map(8, 6, own)));
@@ -422,9 +421,12 @@ mod tests {
             delay(OpKind::WriteDurable);
             change(&mut worker, sequence + 1);
             device.release();
-            assert!(worker.store.durable().now_or_never().is_none(), "the checkpoint is over, a change is on its way");
-            assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
-            assert_eq!((count(&worker), role(&worker)), (Some(2), RoleName::Outside), "nothing new is taken on");
+            assert!(
+                worker.store.durable().now_or_never().is_none(),
+                "the checkpoint is over and a change is in flight"
+            );
+            assert!(worker.advance_split().now_or_never().is_some(), "the event loop is not blocked");
+            assert_eq!((count(&worker), role(&worker)), (Some(2), RoleName::Outside), "the PG is paused");
             worker.on_tick();
             worker.run_cores();
 
@@ -450,13 +452,13 @@ mod tests {
             apply_map(&mut worker, map(2, 4, own)).await;
             worker.on_map(Arc::new(map(4, 5, own)));
             let pending = worker.split.pending.unwrap();
-            assert!(!pending.is_due(false, pending.deadline_checkpoint - 1), "the checkpoint that ran, and one more");
+            assert!(!pending.is_due(false, pending.deadline_checkpoint - 1), "the running checkpoint and one more");
             assert!(pending.is_due(false, pending.deadline_checkpoint) && pending.is_due(true, 0));
             worker.on_map(Arc::new(map(8, 6, own)));
             assert_eq!(
                 worker.split.pending.unwrap().deadline_checkpoint,
                 pending.deadline_checkpoint,
-                "another map does not begin anew"
+                "another map does not restart the wait"
             );
         };
         tokio::task::LocalSet::new().run_until(double).await;

@@ -1,12 +1,13 @@
 //! Throttles the resyncs that this device drives as primary: decides which PG may copy its next chunk, and when.
 //!
-//! PGs request permits (`replication::ResyncDemand`) and get them round-robin under the pool's `RebuildPolicy`, which limits
-//! the chunks in flight across all PGs and the bytes per second. The token bucket may go into debt, because a chunk's
-//! cost is known only when it is sent. Under `favor-app-io` the limits apply only while clients have IO on this device.
+//! PGs request permits (`replication::ResyncDemand`) and get them round-robin under the pool's `RebuildPolicy`, which
+//! limits the chunks in flight across all PGs and the bytes per second. The token bucket may go into debt, because a
+//! chunk's cost is known only when it is sent. Under `favor-app-io` the limits apply only while clients have IO on this
+//! device.
 //!
 //! Even without a limit, client requests queue behind resync traffic in the disks, the connections and this event loop.
-//! So while clients are active only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client requests are waiting each
-//! loop iteration starts at most one chunk.
+//! So while clients are active only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client
+//! requests are waiting each loop iteration starts at most one chunk.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -58,7 +59,11 @@ pub(super) struct ResyncThrottle {
 impl ResyncThrottle {
     pub(super) fn set_policy(&mut self, policy: RebuildPolicy) {
         if self.policy != policy {
-            tracing::info!(mode = %policy.mode, paused = policy.paused, rate = policy.bytes_per_second, chunks = policy.concurrency, "rebuild policy changed");
+            tracing::info!(
+                mode = %policy.mode, paused = policy.paused, rate = policy.bytes_per_second,
+                chunks = policy.concurrency,
+                "rebuild policy changed"
+            );
             self.policy = policy;
             self.credit = 0.0;
         }
@@ -216,18 +221,18 @@ mod tests {
         assert!((98..=104).contains(&total), "10 MiB/s for 10 s: {total}");
         assert!(copied.iter().max().unwrap() - copied.iter().min().unwrap() <= 1, "{copied:?}");
         let after_a_pause: u32 = run(&mut resync, 5, 60_000, 60_100, false).iter().sum();
-        assert!(after_a_pause <= 5, "what was not used is not saved up: {after_a_pause}");
+        assert!(after_a_pause <= 5, "unused credit does not accumulate: {after_a_pause}");
     }
 
     #[test]
     fn favor_app_io_limits_resync_only_during_client_io() {
         let mut resync = with(RebuildMode::FavorAppIo, 10, 1);
         let quiet: u32 = run(&mut resync, 3, 0, 1_000, false).iter().sum();
-        assert_eq!(quiet, 4_000, "all there is");
+        assert_eq!(quiet, 4_000, "no limit while idle");
         let busy: u32 = run(&mut resync, 3, 1_000, 3_000, true).iter().sum();
         assert!((18..=24).contains(&busy), "{busy}");
         let still: u32 = run(&mut resync, 3, 3_000, 3_400, false).iter().sum();
-        assert!(still <= 6, "they may come back: {still}");
+        assert!(still <= 6, "clients were active recently: {still}");
         let quiet: u32 = run(&mut resync, 3, 3_600, 3_700, false).iter().sum();
         assert_eq!(quiet, 400);
         let mut resync = with(RebuildMode::Unlimited, 10, 1);
@@ -245,14 +250,14 @@ mod tests {
         }
         assert_eq!(granted.len(), 2);
         resync.set_demand(granted[0], ResyncDemand::default());
-        assert!(resync.grant(ms(1)).is_some(), "its place is free");
+        assert!(resync.grant(ms(1)).is_some(), "a finished chunk frees its permit");
         let mut paused = with(RebuildMode::Unlimited, 0, 2);
         paused.set_policy(RebuildPolicy { paused: true, ..RebuildPolicy::default() });
         paused.set_demand(pg(1), WANTS);
         assert_eq!(paused.grant(ms(0)), None);
         paused.set_policy(RebuildPolicy::default());
         assert_eq!(paused.grant(ms(0)), Some(pg(1)));
-        assert_eq!(paused.grant(ms(0)), None, "nobody waits");
+        assert_eq!(paused.grant(ms(0)), None, "no PG is waiting");
     }
 
     #[test]
@@ -271,14 +276,18 @@ mod tests {
             granted
         };
         assert_eq!(grant(0, true), MAX_CHUNKS_WITH_CLIENT_IO);
-        assert_eq!(grant(499, false), 0, "they may come back");
-        assert_eq!(grant(500, false), RebuildPolicy::MAX_CONCURRENCY - MAX_CHUNKS_WITH_CLIENT_IO, "all there is");
+        assert_eq!(grant(499, false), 0, "clients were active recently");
+        assert_eq!(
+            grant(500, false),
+            RebuildPolicy::MAX_CONCURRENCY - MAX_CHUNKS_WITH_CLIENT_IO,
+            "no limit while idle"
+        );
         (0..100).for_each(|index| resync.set_demand(pg(index), ResyncDemand { syncing: 0, wants_permit: true }));
         resync.record_client_io();
         assert_eq!(
             std::iter::from_fn(|| resync.grant(ms(600))).count(),
             100,
-            "they are not slowed down, only kept few"
+            "only concurrency is limited, not the rate"
         );
     }
 

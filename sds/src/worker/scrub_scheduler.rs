@@ -231,7 +231,10 @@ impl ScrubScheduler {
             ScrubOutcome::Busy => self.queue_retry(again, now.plus(RETRY_DELAY)),
             ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
             ScrubOutcome::Suspect => {
-                tracing::warn!(%pg, device = %env.own.device, %chunk, "scrub found a possible mismatch between replicas; will compare them again");
+                tracing::warn!(
+                    %pg, device = %env.own.device, %chunk,
+                    "scrub found a possible mismatch between replicas; will compare them again"
+                );
                 self.queue_retry(ChunkCheck { confirmed: true, ..again }, now.plus(RECHECK_DELAY));
             }
             // The PG's new primary scrubs the chunk.
@@ -246,7 +249,11 @@ impl ScrubScheduler {
                 self.bad_blocks += bad as u64;
                 self.mismatches += found.differing as u64;
                 if bad > 0 {
-                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary, bad_elsewhere = found.bad_on_secondaries, "scrub found unreadable blocks");
+                    tracing::warn!(
+                        %pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary,
+                        bad_elsewhere = found.bad_on_secondaries,
+                        "scrub found unreadable blocks"
+                    );
                     env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
                 }
                 if found.differing > 0 {
@@ -329,15 +336,15 @@ mod tests {
         let first = scrub.next_check(Time(0)).unwrap();
         assert_eq!((first.chunk, first.confirmed), (chunk(1), false));
         scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));
-        assert_eq!(scrub.next_check(Time(1)).unwrap().chunk, chunk(2), "the others go on");
+        assert_eq!(scrub.next_check(Time(1)).unwrap().chunk, chunk(2), "the other chunks continue");
         assert_eq!((scrub.next_check(Time(99)).map(|asked| asked.chunk), scrub.remaining_chunks()), (None, 1));
         let again = scrub.next_check(Time(100)).unwrap();
         assert_eq!((again.chunk, again.confirmed), (chunk(1), true));
         scrub.queue_retry(ChunkCheck { tries: MAX_TRIES, ..again }, Time(200));
-        assert_eq!(scrub.remaining_chunks(), 0, "not for ever");
+        assert_eq!(scrub.remaining_chunks(), 0, "retries are bounded");
         scrub.done.insert(PgId::default());
         scrub.set_order(Some(ScrubOrder { bytes_per_second: 5, ..order }));
-        assert!(!scrub.done.is_empty(), "another rate is no other pass");
+        assert!(!scrub.done.is_empty(), "a new rate does not restart the pass");
         scrub.set_order(Some(ScrubOrder { pass: 2, ..order }));
         assert!(scrub.done.is_empty());
     }

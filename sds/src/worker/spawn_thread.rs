@@ -72,7 +72,10 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
         // sockets.
         let worker = runtime.spawn_local(async move {
             if let Err(error) = config.store.use_uring() {
-                tracing::info!(device = %own.device, %error, "io_uring is not available; using a thread pool for disk IO");
+                tracing::info!(
+                    device = %own.device, %error,
+                    "io_uring is not available; using a thread pool for disk IO"
+                );
             }
             Worker::new(config, for_thread, receiver).run().await;
         });

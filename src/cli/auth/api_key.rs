@@ -13,7 +13,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
     units::{format_duration, parse_duration},
 };
@@ -75,7 +75,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
             let request =
                 CreateKeyRequest { request: None, name: name.clone(), role: role.to_proto().into(), valid_ms };
-            let key = change!(session, &format!("create key {name}"), UsersClient.create_key(request))?.key;
+            let key = mdm_write!(session, &format!("create key {name}"), UsersClient.create_key(request))?.key;
             // `-o name` prints only the key, for use in a shell variable.
             env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
         }
@@ -91,7 +91,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             expect_one(found.collect(), "key", &name)?;
             let (what, request) =
                 (format!("delete key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
-            let delete = async |session: &Session| change!(session, &what, UsersClient.delete_key(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, UsersClient.delete_key(request));
             if run_confirmed(&session, args, &format!("remove key {name}"), &name, delete).await?.is_some() {
                 eprintln!("key {name} is deleted");
             }
@@ -102,7 +102,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<KeyRow>, Failure> {
     let request = ListKeysRequest { stale: fresh.is_stale() };
-    Ok(ask!(session, "list keys", fresh, UsersClient.list_keys(request))?.keys)
+    Ok(mdm_read!(session, "list keys", fresh, UsersClient.list_keys(request))?.keys)
 }
 
 fn record(key: &KeyRow) -> Record {

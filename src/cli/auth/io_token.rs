@@ -18,7 +18,7 @@ use crate::{
         },
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Document, Record, Value},
 };
 
@@ -103,7 +103,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = ListBadTokensRequest { stale: fresh.is_stale() };
-                let reply = ask!(session, "list refused tokens", fresh, RefusedTokensClient.list(request))?;
+                let reply = mdm_read!(session, "list refused tokens", fresh, RefusedTokensClient.list(request))?;
                 let (sdcs, sds) = (Names::sdcs(&session, fresh).await?, Names::sds(&session, fresh).await?);
                 let rows = reply.rows.iter().map(|row| refused_record(row, &sdcs, &sds, reply.log_time_ms));
                 Ok(Document::List("sources of refused tokens", rows.collect()))
@@ -115,7 +115,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuditTokensRequest { stale: fresh.is_stale() };
-                let reply = ask!(session, "audit the tokens", fresh, TokensClient.audit(request))?;
+                let reply = mdm_read!(session, "audit the tokens", fresh, TokensClient.audit(request))?;
                 broken_at.set(reply.broken_at);
                 Ok(Document::One(audit_record(&reply)))
             })
@@ -136,7 +136,7 @@ async fn rows(
 ) -> Result<Vec<Record>, Failure> {
     let sdcs = Names::sdcs(session, fresh).await?;
     let request = ListTokensRequest { stale: fresh.is_stale(), ..request };
-    let reply = ask!(session, what, fresh, TokensClient.list(request))?;
+    let reply = mdm_read!(session, what, fresh, TokensClient.list(request))?;
     Ok(reply.tokens.iter().map(|row| record(row, &sdcs, reply.log_time_ms)).collect())
 }
 
@@ -178,7 +178,7 @@ fn audit_record(reply: &AuditTokensReply) -> Record {
 
 async fn volume_id(session: &Session, fresh: Freshness, name: &str) -> Result<u64, Failure> {
     let what = format!("find volume {name}");
-    let reply = ask!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
+    let reply = mdm_read!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
     Ok(expect_one(reply.volumes, "volume", name)?.id)
 }
 

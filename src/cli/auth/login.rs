@@ -8,7 +8,7 @@ use crate::{
     cli::{CommandEnv, Target},
     error::{Exit, Failure},
     logins::{self, Login},
-    mdm_client::{Freshness, ask},
+    mdm_client::{Freshness, mdm_read},
     output::{Document, Record},
     password::PasswordArgs,
 };
@@ -54,7 +54,7 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
         .or_else(here)
         .ok_or_else(|| Failure::new(Exit::Usage, "no user name given and USER is not set; run `pflex login NAME`"))?;
     let password = args.password.ask(&user)?;
-    // Bypasses `ask!`, which would send the credentials of the previous login.
+    // Bypasses `mdm_read!`, which would send the credentials of the previous login.
     let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
     let reply = session.mdm().read(session.call_timeouts(), |connection| {
         let request = request.clone();
@@ -74,7 +74,7 @@ pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Fai
     };
     let user = if args.everywhere { login.user.clone() } else { String::new() };
     let request = LogoutRequest { refresh_token: login.refresh_token, user };
-    let reply = ask!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
+    let reply = mdm_read!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
     // Forget the local login even if the request failed.
     logins::forget(&members)?;
     let ended = reply?.ended;
@@ -84,8 +84,12 @@ pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Fai
 
 pub(crate) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
-    let reply =
-        ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let reply = mdm_read!(
+        session,
+        "look up the current user",
+        Freshness::Linearizable,
+        UsersClient.who_am_i(WhoAmIRequest {})
+    )?;
     let WhoAmIReply { name, role, access_ms, open } = reply;
     env.print(&Document::One(
         Record::new(&name)

@@ -16,7 +16,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
     password::PasswordArgs,
 };
@@ -117,7 +117,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let password = password.ask_new(&name)?;
                 let role = role.to_proto().into();
                 let request = CreateUserRequest { request: None, name: name.clone(), password, role };
-                change!(session, &format!("create user {name}"), UsersClient.create_user(request))?;
+                mdm_write!(session, &format!("create user {name}"), UsersClient.create_user(request))?;
             }
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
@@ -137,7 +137,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             }
             let role = role.map(|role| role.to_proto().into());
             let request = ChangeUserRequest { name: name.clone(), role, disabled, ..ChangeUserRequest::default() };
-            change!(session, &format!("change user {name}"), UsersClient.change_user(request))?;
+            mdm_write!(session, &format!("change user {name}"), UsersClient.change_user(request))?;
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
         Verb::Passwd { name, password } => {
@@ -146,7 +146,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let new = Some(password.ask_new(&name)?);
             let request =
                 ChangeUserRequest { name: name.clone(), password: new, old_password, ..ChangeUserRequest::default() };
-            change!(session, &format!("change the password of {name}"), UsersClient.change_user(request))?;
+            mdm_write!(session, &format!("change the password of {name}"), UsersClient.change_user(request))?;
             eprintln!("user {name} has a new password; earlier logins have ended");
             Ok(())
         }
@@ -154,7 +154,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             fetch_document(&session, fresh, &name).await?;
             let (what, action) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
             let request = DeleteUserRequest { request: None, name: name.clone() };
-            let delete = async |session: &Session| change!(session, &what, UsersClient.delete_user(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, UsersClient.delete_user(request));
             if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("user {name} is deleted");
             }
@@ -164,14 +164,18 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 async fn is_admin(session: &Session) -> Result<bool, Failure> {
-    let me =
-        ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let me = mdm_read!(
+        session,
+        "look up the current user",
+        Freshness::Linearizable,
+        UsersClient.who_am_i(WhoAmIRequest {})
+    )?;
     Ok(me.role() == UserRole::Admin)
 }
 
 async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<UserRow>, Failure> {
     let request = ListUsersRequest { stale: fresh.is_stale() };
-    Ok(ask!(session, "list users", fresh, UsersClient.list_users(request))?.users)
+    Ok(mdm_read!(session, "list users", fresh, UsersClient.list_users(request))?.users)
 }
 
 async fn fetch_document(session: &Session, fresh: Freshness, name: &str) -> Result<Document, Failure> {

@@ -15,7 +15,7 @@ use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
     confirm::{self, ConfirmArgs, confirm_local},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Document, Record, Value},
     units::format_duration,
 };
@@ -70,10 +70,12 @@ impl MembershipChange {
     async fn step(&self, session: &Session) -> Result<ChangeMembersReply, Failure> {
         let what = self.description();
         match self {
-            Self::Add(add) => ask!(session, &what, Freshness::Linearizable, ClusterClient.add_node(add.clone())),
-            Self::Remove(remove) => ask!(session, &what, Freshness::Linearizable, ClusterClient.remove_node(*remove)),
+            Self::Add(add) => mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.add_node(add.clone())),
+            Self::Remove(remove) => {
+                mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.remove_node(*remove))
+            }
             Self::Replace(replace) => {
-                ask!(session, &what, Freshness::Linearizable, ClusterClient.replace_node(replace.clone()))
+                mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.replace_node(replace.clone()))
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     confirm::ConfirmArgs,
     error::Failure,
     mdm_address_cache as members_file,
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{self, Document, Format, Record, Value},
 };
 use bootstrap::NewCluster;
@@ -319,7 +319,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Snapshot => {
             let session = env.session()?;
-            let reply = ask!(
+            let reply = mdm_read!(
                 session.with_timeout(session.timeout().max(LONG_TIMEOUT)),
                 "build a snapshot",
                 Freshness::Linearizable,
@@ -344,13 +344,13 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret";
-            let reply = change!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;
+            let reply = mdm_write!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;
             env.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
         }
         Verb::TransferLeader { to } => {
             let what = "transfer the leadership";
             let request = TransferLeaderRequest { to: to.unwrap_or(0) };
-            let reply = ask!(session, what, Freshness::Linearizable, ClusterClient.transfer_leader(request))?;
+            let reply = mdm_read!(session, what, Freshness::Linearizable, ClusterClient.transfer_leader(request))?;
             let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
             env.print(&Document::One(record.column("term", "TERM", reply.term)))
         }
@@ -359,7 +359,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 pub(super) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
     let request = ClusterStatusRequest { stale: fresh.is_stale() };
-    let status = ask!(session, "show the cluster status", fresh, ClusterClient.status(request))?;
+    let status = mdm_read!(session, "show the cluster status", fresh, ClusterClient.status(request))?;
     if fresh == Freshness::Linearizable {
         let addresses = status.members.iter().filter_map(|member| member.addresses.as_ref()?.api.parse().ok());
         if let Ok(id) = ClusterId::from_slice(&status.cluster_id) {

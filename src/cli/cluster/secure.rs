@@ -1,7 +1,7 @@
 //! `pflex cluster secure`: makes the cluster require authentication, and TLS between hosts.
 //!
-//! The migration to TLS ([`TlsMigration`]) comes first, because otherwise processes on other hosts would be locked out. A
-//! single-host cluster skips it.
+//! The migration to TLS ([`TlsMigration`]) comes first, because otherwise processes on other hosts would be locked out.
+//! A single-host cluster skips it.
 
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::pb::{
@@ -13,7 +13,7 @@ use crate::{
     confirm,
     error::{Exit, Failure},
     logins::{self, Login},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record},
 };
 
@@ -67,13 +67,13 @@ pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Resul
 async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), Failure> {
     let what = if undo { "open the cluster" } else { SECURE };
     let request = SetAccessRequest { request: None, open: undo, dry_run };
-    let reply = change!(session, what, UsersClient.set_access(request))?;
+    let reply = mdm_write!(session, what, UsersClient.set_access(request))?;
     for component in &reply.shut_out {
         eprintln!("{component} would be locked out");
     }
     if dry_run {
         let request = SetAccessRequest { dry_run: false, ..request };
-        confirm::dry_run(session, async |session| change!(session, what, UsersClient.set_access(request))).await?;
+        confirm::dry_run(session, async |session| mdm_write!(session, what, UsersClient.set_access(request))).await?;
     }
     let now = match (undo, reply.was_open == undo) {
         (true, true) => "the cluster is already open",
@@ -89,7 +89,7 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
 
 async fn has_no_users(session: &Session) -> Result<bool, Failure> {
     let request = ListUsersRequest { stale: false };
-    Ok(ask!(session, SECURE, Freshness::Linearizable, UsersClient.list_users(request))?.users.is_empty())
+    Ok(mdm_read!(session, SECURE, Freshness::Linearizable, UsersClient.list_users(request))?.users.is_empty())
 }
 
 /// Creates the first administrator, prints its password once, and logs in as it.
@@ -101,7 +101,7 @@ async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), F
         password: password.clone(),
         role: UserRole::Admin.into(),
     };
-    change!(session, "create the first administrator", UsersClient.create_user(create))?;
+    mdm_write!(session, "create the first administrator", UsersClient.create_user(create))?;
     eprintln!("the password of {name} is shown only once");
     let row = Record::new(&name).column("user", "USER", &name).column("password", "PASSWORD", &password);
     env.print(&Document::One(row))?;

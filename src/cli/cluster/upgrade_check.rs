@@ -14,7 +14,7 @@ use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
     cli::shared::name_lookup::list_all,
     error::{Exit, Failure},
-    mdm_client::{Freshness, ask},
+    mdm_client::{Freshness, mdm_read},
     output::{Document, Record},
 };
 
@@ -66,7 +66,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let to = args.to.unwrap_or_else(this_release);
     loop {
         let status = fetch_status(&session, fresh).await?;
-        let pools = ask!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+        let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
         let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
         let findings = run_checks(&status, &pools, &to);
         let first = |verdict| findings.iter().find(|finding| finding.outcome == verdict);

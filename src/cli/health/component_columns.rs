@@ -5,7 +5,7 @@ use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRe
 
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Record, Value},
     units::{format_size, format_time},
 };
@@ -94,7 +94,7 @@ pub(crate) async fn fetch_registrations(
 ) -> Result<Vec<RegistrationRow>, Failure> {
     let request = RegistrationsRequest { stale: fresh.is_stale(), kind: kind.into(), name: name.to_owned() };
     let reply =
-        ask!(session, &format!("list the registrations of {name}"), fresh, VitalsClient.registrations(request))?;
+        mdm_read!(session, &format!("list the registrations of {name}"), fresh, VitalsClient.registrations(request))?;
     Ok(reply.registrations.into_iter().rev().collect())
 }
 

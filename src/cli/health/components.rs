@@ -10,7 +10,7 @@ use super::component_columns;
 use crate::{
     cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
     error::{Exit, Failure},
-    mdm_client::ask,
+    mdm_client::mdm_read,
     output::{Document, Record, Value},
 };
 
@@ -52,7 +52,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
             .show(env, async || {
                 let fresh = view.freshness();
                 let request = SamplesRequest { stale: fresh.is_stale(), limit, kind: kind.into(), name: name.clone() };
-                let reply = ask!(session, "show the history of health", fresh, VitalsClient.samples(request))?;
+                let reply = mdm_read!(session, "show the history of health", fresh, VitalsClient.samples(request))?;
                 if reply.more {
                     eprintln!("older samples are kept too; --limit shows more of them");
                 }
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     view.show(env, async || {
         let fresh = view.freshness();
         let request = ClusterStatusRequest { stale: fresh.is_stale() };
-        let status = ask!(session, "show health", fresh, ClusterClient.status(request))?;
+        let status = mdm_read!(session, "show health", fresh, ClusterClient.status(request))?;
         let rows = status.components.iter().map(|component| record(component, status.log_time_ms));
         Ok(Document::List("components", rows.collect()))
     })

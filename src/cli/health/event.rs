@@ -7,7 +7,7 @@ use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
 use crate::{
     cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
     error::Failure,
-    mdm_client::ask,
+    mdm_client::mdm_read,
     output::{Document, Record, Value},
     units::parse_since,
 };
@@ -67,7 +67,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             limit,
             ..ListEventsRequest::default()
         };
-        let reply = ask!(session, "list events", fresh, InsightClient.events(request))?;
+        let reply = mdm_read!(session, "list events", fresh, InsightClient.events(request))?;
         if reply.more {
             eprintln!("older events match too; --limit shows more of them");
         }

@@ -5,7 +5,7 @@ use pflex_proto::pb::{Limit, LimitsRequest, insight_client::InsightClient};
 use crate::{
     cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
     error::Failure,
-    mdm_client::ask,
+    mdm_client::mdm_read,
     output::{Document, Record, Value},
 };
 
@@ -24,7 +24,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     view.show(env, async || {
         let fresh = view.freshness();
         let request = LimitsRequest { stale: fresh.is_stale() };
-        let reply = ask!(session, "list limits", fresh, InsightClient.limits(request))?;
+        let reply = mdm_read!(session, "list limits", fresh, InsightClient.limits(request))?;
         Ok(Document::List("limits", reply.limits.iter().map(record).collect()))
     })
     .await

@@ -23,7 +23,7 @@ use crate::{
     daemon_probe::{self, ProbeResult},
     error::{Exit, Failure},
     local,
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{self, Document, Format, Record, Value},
     units::format_size,
 };
@@ -85,7 +85,7 @@ pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
 
 /// Lists the servers. Their `alive` flag reflects a failure within 3 s; the component status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
-    let reply = ask!(session, "list servers", fresh, AdminClient.list_sds(name_lookup::list_all(fresh)))?;
+    let reply = mdm_read!(session, "list servers", fresh, AdminClient.list_sds(name_lookup::list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
 }
 

@@ -6,7 +6,7 @@ use pflex_proto::pb::{Cause, Explanation, WhyRequest, insight_client::InsightCli
 use crate::{
     cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
     error::Failure,
-    mdm_client::ask,
+    mdm_client::mdm_read,
     output::{self, Document, Format, Record, Value},
     units::format_time,
 };
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     view.repeat(async || {
         let fresh = view.freshness();
         let request = WhyRequest { stale: fresh.is_stale(), object: object.clone() };
-        let reply = ask!(session, &what, fresh, InsightClient.why(request))?;
+        let reply = mdm_read!(session, &what, fresh, InsightClient.why(request))?;
         match env.format(Format::Table) {
             // Explanations are sentences, so they are printed as text instead of a table.
             Format::Table | Format::Wide => {

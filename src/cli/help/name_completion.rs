@@ -10,7 +10,7 @@ use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClie
 use crate::{
     cli::{Target, shared::name_lookup::list_all},
     error::Failure,
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     trace::Trace,
 };
 
@@ -54,34 +54,34 @@ async fn names(session: &Session, of: NameKind) -> Result<Vec<String>, Failure> 
     let (what, request) = ("complete", list_all(STALE));
     Ok(match of {
         NameKind::Domains => {
-            let rows = ask!(session, what, STALE, AdminClient.list_domains(request))?.domains;
+            let rows = mdm_read!(session, what, STALE, AdminClient.list_domains(request))?.domains;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Pools => {
-            let rows = ask!(session, what, STALE, AdminClient.list_pools(request))?.pools;
+            let rows = mdm_read!(session, what, STALE, AdminClient.list_pools(request))?.pools;
             rows.into_iter().filter_map(|row| row.pool).map(|pool| pool.name).collect()
         }
         NameKind::FaultSets => {
-            let rows = ask!(session, what, STALE, TopologyClient.list_fault_sets(request))?.fault_sets;
+            let rows = mdm_read!(session, what, STALE, TopologyClient.list_fault_sets(request))?.fault_sets;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Servers => {
-            let rows = ask!(session, what, STALE, AdminClient.list_sds(request))?.sds;
+            let rows = mdm_read!(session, what, STALE, AdminClient.list_sds(request))?.sds;
             rows.into_iter().filter_map(|row| row.sds).map(|sds| sds.name).collect()
         }
         NameKind::Clients => {
-            let rows = ask!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
+            let rows = mdm_read!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
             rows.into_iter().filter_map(|row| row.sdc).map(|sdc| sdc.name).collect()
         }
         NameKind::Snapshots => {
             crate::cli::snapshot::list(session, STALE, "", None).await?.into_iter().map(|row| row.name).collect()
         }
         NameKind::Schedules => {
-            let rows = ask!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
+            let rows = mdm_read!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Volumes => {
-            let rows = ask!(session, what, STALE, AdminClient.list_volumes(request))?.volumes;
+            let rows = mdm_read!(session, what, STALE, AdminClient.list_volumes(request))?.volumes;
             rows.into_iter().map(|volume| volume.name).collect()
         }
     })

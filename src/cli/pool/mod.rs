@@ -24,7 +24,7 @@ use super::{
 use crate::{
     confirm::ConfirmArgs,
     error::Failure,
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
     output::{Record, Value},
 };
 
@@ -170,7 +170,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 write_policy: write_policy.into(),
                 if_not_exists,
             };
-            change!(session, &what, AdminClient.create_pool(request))?;
+            mdm_write!(session, &what, AdminClient.create_pool(request))?;
             object_verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::List { view } => object_verbs::list::<Pools>(env, &session, &view).await,
@@ -205,12 +205,12 @@ impl ObjectKind for Pools {
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
-        let reply = ask!(session, what, fresh, AdminClient.list_pools(request))?;
+        let reply = mdm_read!(session, what, fresh, AdminClient.list_pools(request))?;
         Ok(reply.pools.iter().map(|row| record(row, &domains)).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        change!(session, what, AdminClient.delete_pool(request)).map(drop)
+        mdm_write!(session, what, AdminClient.delete_pool(request)).map(drop)
     }
 }
 

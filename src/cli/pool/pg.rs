@@ -19,7 +19,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
     units::format_duration,
 };
@@ -114,7 +114,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let table = PgTable::load(&session, Freshness::Linearizable, String::new()).await?;
             let (pool, found) = table.find(&pg)?;
             let request = UnfreezePgRequest { request: None, pool: pool.name.clone(), index: index(found) };
-            change!(session, &format!("unfreeze pg {pg}"), RecoveryClient.unfreeze_pg(request))?;
+            mdm_write!(session, &format!("unfreeze pg {pg}"), RecoveryClient.unfreeze_pg(request))?;
             eprintln!("pg {pg} is no longer frozen; volumes of pool {} get tokens again", pool.name);
             Ok(())
         }
@@ -143,7 +143,7 @@ async fn force_promote(
     );
     let (pool, index) = (pool.name.clone(), index(pg));
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
-    let freeze = async |session: &Session| change!(session, &what, RecoveryClient.freeze_pg(request));
+    let freeze = async |session: &Session| mdm_write!(session, &what, RecoveryClient.freeze_pg(request));
     let Some(frozen) = run_confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
     eprintln!(
         "pg {id} is frozen; {} volumes of pool {pool} get no new tokens until the promotion ends",
@@ -152,7 +152,7 @@ async fn force_promote(
     let (started, wait) = (Instant::now(), env.options.timeout.unwrap_or(PROMOTE_TIMEOUT));
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
-        let reply = change!(session, &what, RecoveryClient.promote_pg(request))?;
+        let reply = mdm_write!(session, &what, RecoveryClient.promote_pg(request))?;
         if reply.wait_ms == 0 {
             eprintln!(
                 "promoted the replica of pg {id} on {}; the writes held only by {} are lost",
@@ -187,8 +187,8 @@ impl PgTable {
     /// Loads the PGs of `pool`, or of all pools if it is empty.
     async fn load(session: &Session, fresh: Freshness, pool: String) -> Result<Self, Failure> {
         let request = ListPgsRequest { stale: fresh.is_stale(), pool };
-        let pgs = ask!(session, "list placement groups", fresh, AdminClient.list_pgs(request))?.pgs;
-        let rows = ask!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+        let pgs = mdm_read!(session, "list placement groups", fresh, AdminClient.list_pgs(request))?.pgs;
+        let rows = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
         let pools = rows.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool)).collect();
         Ok(Self { pgs, pools, devices: Names::devices(session, fresh).await? })
     }

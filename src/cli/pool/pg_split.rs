@@ -10,7 +10,7 @@ use crate::{
         shared::name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     units::format_duration,
 };
 
@@ -40,7 +40,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, target:
     loop {
         let request =
             SetPgCountRequest { request: None, pool: name.to_owned(), pg_count: next_pg_count(current, target) };
-        let pool = change!(session, &what, AdminClient.set_pg_count(request))?;
+        let pool = mdm_write!(session, &what, AdminClient.set_pg_count(request))?;
         if pool.pg_count >= target {
             return Ok(());
         }
@@ -75,7 +75,7 @@ fn next_pg_count(current: u32, target: u32) -> u32 {
 
 pub(crate) async fn fetch_pool(session: &Session, what: &str, name: &str) -> Result<PoolRow, Failure> {
     let fresh = Freshness::Linearizable;
-    expect_one(ask!(session, what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools, "pool", name)
+    expect_one(mdm_read!(session, what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools, "pool", name)
 }
 
 #[cfg(test)]

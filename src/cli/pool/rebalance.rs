@@ -11,7 +11,7 @@ use crate::{
     cli::{CommandEnv, shared::name_lookup::Names},
     confirm,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{self, Document, Format, Record, Value},
     units::{format_duration, format_size},
 };
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &Args) -> Result<(), Failure> {
     let what = format!("rebalance pool {pool}");
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
-    let start = async |session: &Session| change!(session, &what, TopologyClient.rebalance(request));
+    let start = async |session: &Session| mdm_write!(session, &what, TopologyClient.rebalance(request));
     if args.dry_run {
         // Print the plan first: the monitor role may see it, but fails the check that follows.
         dry_run(env, session, &what, pool).await?;
@@ -56,7 +56,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &
     loop {
         let fresh = Freshness::Linearizable;
         let request = ListRebuildsRequest { stale: false, pool: pool.to_owned(), unfinished: true };
-        let rows = ask!(session, &what, fresh, WorkClient.list_rebuilds(request))?.rebuilds;
+        let rows = mdm_read!(session, &what, fresh, WorkClient.list_rebuilds(request))?.rebuilds;
         let Some(row) = rows.iter().find(|row| row.kind == "rebalance") else { return Ok(()) };
         if Instant::now() >= deadline {
             let waits = row.waits_for.join("; ");
@@ -76,7 +76,7 @@ async fn dry_run(env: &CommandEnv, session: &Session, what: &str, pool: &str) ->
     let fresh = Freshness::Linearizable;
     let devices = Names::devices(session, fresh).await?;
     let request = PlanRebalanceRequest { stale: false, pool: pool.to_owned() };
-    let plan = ask!(session, what, fresh, TopologyClient.plan_rebalance(request))?;
+    let plan = mdm_read!(session, what, fresh, TopologyClient.plan_rebalance(request))?;
     match env.format(Format::Table) {
         format @ (Format::Table | Format::Wide | Format::Csv | Format::Name) => {
             let moves = plan.moves.iter().map(|step| {

@@ -18,7 +18,7 @@ use crate::{
         shared::{name_lookup::list_named, watch_flags::ViewArgs},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
     units::{format_size, parse_rate},
 };
@@ -177,7 +177,7 @@ async fn fetch(
     unfinished: bool,
 ) -> Result<Vec<RebuildRow>, Failure> {
     let request = ListRebuildsRequest { stale: fresh.is_stale(), pool, unfinished };
-    Ok(ask!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds)
+    Ok(mdm_read!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds)
 }
 
 fn policy_request(pool: Option<String>) -> SetRebuildPolicyRequest {
@@ -185,13 +185,13 @@ fn policy_request(pool: Option<String>) -> SetRebuildPolicyRequest {
 }
 
 async fn set_policy(session: &Session, what: &str, change: SetRebuildPolicyRequest) -> Result<Vec<Pool>, Failure> {
-    Ok(change!(session, what, WorkClient.set_rebuild_policy(change))?.pools)
+    Ok(mdm_write!(session, what, WorkClient.set_rebuild_policy(change))?.pools)
 }
 
 async fn policies(session: &Session, pool: Option<String>) -> Result<Vec<Pool>, Failure> {
     let fresh = Freshness::Linearizable;
     let request = list_named(fresh, pool.as_deref().unwrap_or_default());
-    let reply = ask!(session, "list pools", fresh, AdminClient.list_pools(request))?;
+    let reply = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(request))?;
     Ok(reply.pools.into_iter().filter_map(|row| row.pool).collect())
 }
 

@@ -10,7 +10,7 @@ use crate::{
         shared::name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
     units::format_duration,
 };
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
     let what = format!("scrub pool {name}");
     let request = StartScrubRequest { request: None, pool: name.to_owned() };
-    match change!(session, &what, TopologyClient.start_scrub(request)) {
+    match mdm_write!(session, &what, TopologyClient.start_scrub(request)) {
         Err(refusal) if wait && refusal.exit() == Exit::Conflict => eprintln!("waiting: {refusal}"),
         started => {
             started?;
@@ -36,7 +36,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: b
     loop {
         let fresh = Freshness::Linearizable;
         let row = expect_one(
-            ask!(session, &what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools,
+            mdm_read!(session, &what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools,
             "pool",
             name,
         )?;

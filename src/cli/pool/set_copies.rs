@@ -9,7 +9,7 @@ use crate::{
     cli::CommandEnv,
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Session, change},
+    mdm_client::{Session, mdm_write},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +34,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
     let action = format!("change the copies of pool {name} from {before} to {copies}");
     let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
-    let set = async |session: &Session| change!(session, &what, AdminClient.set_copies(request));
+    let set = async |session: &Session| mdm_write!(session, &what, AdminClient.set_copies(request));
     if run_confirmed(session, confirm, &action, name, set).await?.is_none() {
         return Ok(());
     }

@@ -11,7 +11,7 @@ use crate::{
     cli::CommandEnv,
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Freshness, Session, change},
+    mdm_client::{Freshness, Session, mdm_write},
     output::{Document, Record},
 };
 
@@ -76,7 +76,7 @@ pub(crate) async fn rename<K: ObjectKind>(
     let what = format!("rename {} {name}", K::NOUN);
     let (name, new_name) = (name.to_owned(), new_name.to_owned());
     let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name: new_name.clone() };
-    change!(session, &what, TopologyClient.rename(request))?;
+    mdm_write!(session, &what, TopologyClient.rename(request))?;
     print::<K>(env, session, &new_name).await
 }
 

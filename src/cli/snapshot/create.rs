@@ -7,7 +7,7 @@ use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume, snapshots_
 use super::{CommandEnv, FRESH, NameKind, find, print, with_barrier_timeout};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Session, change},
+    mdm_client::{Session, mdm_write},
     units::parse_duration,
 };
 
@@ -36,7 +36,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         ..CreateSnapshotsRequest::default()
     };
     let (session, what) = (with_barrier_timeout(env, session), format!("create snapshot {}", names.join(", ")));
-    let snapshots = match change!(session, &what, SnapshotsClient.create(request)) {
+    let snapshots = match mdm_write!(session, &what, SnapshotsClient.create(request)) {
         Ok(reply) => reply.snapshots,
         Err(failure) if args.if_not_exists && failure.exit() == Exit::Conflict => {
             existing(&session, &names, &args).await.ok_or(failure)?

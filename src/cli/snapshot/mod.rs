@@ -27,7 +27,7 @@ use super::{
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
     units::parse_duration,
 };
@@ -160,12 +160,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Protect { snapshot, time } => {
             let what = format!("protect snapshot {snapshot}");
             let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };
-            print(env, &session, &[change!(session, &what, SnapshotsClient.protect(request))?]).await
+            print(env, &session, &[mdm_write!(session, &what, SnapshotsClient.protect(request))?]).await
         }
         Verb::MakeWritable { snapshot } => {
             let what = format!("make snapshot {snapshot} writable");
             let request = MakeWritableRequest { request: None, snapshot };
-            print(env, &session, &[change!(session, &what, SnapshotsClient.make_writable(request))?]).await
+            print(env, &session, &[mdm_write!(session, &what, SnapshotsClient.make_writable(request))?]).await
         }
     }
 }
@@ -196,7 +196,7 @@ async fn fetch_all_pages(
     let mut request = SnapshotsRequest { stale, volume, group_id, ..SnapshotsRequest::default() };
     let mut all = SnapshotsReply::default();
     loop {
-        let page = ask!(session, "list snapshots", fresh, SnapshotsClient.list(request.clone()))?;
+        let page = mdm_read!(session, "list snapshots", fresh, SnapshotsClient.list(request.clone()))?;
         all.snapshots.extend(page.snapshots);
         all.levels.extend(page.levels);
         if page.next_after_id == 0 {
@@ -207,14 +207,17 @@ async fn fetch_all_pages(
 }
 
 pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<Volume, Failure> {
-    let found =
-        match ask!(session, &format!("find snapshot {name}"), fresh, AdminClient.list_volumes(list_named(fresh, name)))
-        {
-            Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
-            // An empty name lists all volumes, which is not a match.
-            Ok(reply) if !name.is_empty() => reply.volumes,
-            Ok(_) | Err(_) => Vec::new(),
-        };
+    let found = match mdm_read!(
+        session,
+        &format!("find snapshot {name}"),
+        fresh,
+        AdminClient.list_volumes(list_named(fresh, name))
+    ) {
+        Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
+        // An empty name lists all volumes, which is not a match.
+        Ok(reply) if !name.is_empty() => reply.volumes,
+        Ok(_) | Err(_) => Vec::new(),
+    };
     let volume = expect_one(found, "snapshot", name)?;
     if volume.snapshot_of == 0 {
         return Err(Failure::new(Exit::Usage, format!("{name} is a volume, not a snapshot")).remedy("give VOLUME@NAME"));
@@ -241,7 +244,7 @@ async fn delete(
     let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
     let request = DeleteSnapshotsRequest { request: None, snapshots: names.clone(), group_id: 0 };
     let delete =
-        async |session: &Session| change!(session, &format!("delete {object}"), SnapshotsClient.delete(request));
+        async |session: &Session| mdm_write!(session, &format!("delete {object}"), SnapshotsClient.delete(request));
     if run_confirmed(session, args, &format!("remove {object}"), first, delete).await?.is_some() {
         eprintln!("deleted {object}");
     }
@@ -259,7 +262,7 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     let what = format!("restore snapshot {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
-    let restore = async |session: &Session| change!(session, &what, SnapshotsClient.restore(request));
+    let restore = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.restore(request));
     let Some(reply) = run_confirmed(&with_barrier_timeout(env, session), confirm, &action, &target, restore).await?
     else {
         return Ok(());

@@ -22,7 +22,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
     units::parse_duration,
 };
@@ -160,7 +160,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     ..Default::default()
                 };
                 preview(&session, &what, &request).await?;
-                change!(session, &what, SnapshotsClient.set_schedule(request))?;
+                mdm_write!(session, &what, SnapshotsClient.set_schedule(request))?;
             }
             name
         }
@@ -223,7 +223,7 @@ async fn set(
             what.clone()
         }
     };
-    let set = async |session: &Session| change!(session, &what, SnapshotsClient.set_schedule(request));
+    let set = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.set_schedule(request));
     Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
@@ -234,7 +234,7 @@ async fn preview(
     what: &str,
     request: &SetScheduleRequest,
 ) -> Result<Option<SchedulePreview>, Failure> {
-    match ask!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
+    match mdm_read!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
         Err(failure) if failure.is_unimplemented() => match request.calendar {
             Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: an MDM runs an older release"))
                 .remedy("upgrade all MDMs first")),
@@ -247,7 +247,7 @@ async fn preview(
 async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Result<(), Failure> {
     for volume in volumes {
         let request = AssignScheduleRequest { request: None, volume: volume.clone(), schedule: schedule.to_owned() };
-        change!(session, &format!("set the schedule of volume {volume}"), SnapshotsClient.assign_schedule(request))?;
+        mdm_write!(session, &format!("set the schedule of volume {volume}"), SnapshotsClient.assign_schedule(request))?;
         match schedule {
             "" => eprintln!("volume {volume} is on no schedule"),
             name => eprintln!("volume {volume} is on schedule {name}"),
@@ -259,7 +259,7 @@ async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Resu
 async fn find(session: &Session, name: &str) -> Result<Schedule, Failure> {
     let what = format!("find schedule {name}");
     expect_one(
-        ask!(session, &what, FRESH, SnapshotsClient.list_schedules(list_named(FRESH, name)))?.schedules,
+        mdm_read!(session, &what, FRESH, SnapshotsClient.list_schedules(list_named(FRESH, name)))?.schedules,
         "schedule",
         name,
     )
@@ -274,7 +274,7 @@ impl ObjectKind for Schedules {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        Ok(ask!(session, what, fresh, SnapshotsClient.list_schedules(request))?
+        Ok(mdm_read!(session, what, fresh, SnapshotsClient.list_schedules(request))?
             .schedules
             .into_iter()
             .map(record)
@@ -283,7 +283,7 @@ impl ObjectKind for Schedules {
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
         let request = DeleteScheduleRequest { request: None, schedule: request.name };
-        change!(session, what, SnapshotsClient.delete_schedule(request)).map(drop)
+        mdm_write!(session, what, SnapshotsClient.delete_schedule(request)).map(drop)
     }
 }
 

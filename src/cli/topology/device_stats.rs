@@ -13,7 +13,7 @@ use crate::{
     },
     daemon_probe,
     error::Failure,
-    mdm_client::{Session, ask},
+    mdm_client::{Session, mdm_read},
     output::{Document, Record, Value},
     units::format_size,
 };
@@ -27,7 +27,7 @@ pub(crate) async fn show(
     view.show(env, async || {
         let fresh = view.freshness();
         let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
-        let rows = ask!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
+        let rows = mdm_read!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
         let answers = futures::future::join_all(rows.iter().map(|row| server_records(row, session.tls()))).await;
         Ok(Document::List("devices", answers.into_iter().flatten().collect()))
     })
@@ -78,7 +78,7 @@ fn record(sds: &str, device: &DeviceStats) -> Record {
         .column("why", "PROBLEM", &device.why)
 }
 
-/// The latency quantile `part` of operation `of`, in microseconds, since the process started.
+/// The latency quantile `part` of `operation`, in microseconds, since the process started.
 pub(crate) fn quantile(latencies: &[Latency], of: &str, part: f64) -> Option<u64> {
     let found = latencies.iter().find(|latency| latency.of == of)?;
     let buckets = found.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();

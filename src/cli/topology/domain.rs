@@ -15,7 +15,7 @@ use crate::{
     },
     confirm::ConfirmArgs,
     error::Failure,
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
     output::Record,
 };
 
@@ -75,7 +75,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, if_not_exists } => {
             let what = format!("create domain {name}");
             let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
-            change!(session, &what, AdminClient.create_domain(request))?;
+            mdm_write!(session, &what, AdminClient.create_domain(request))?;
             object_verbs::print::<Domains>(env, &session, &name).await
         }
         Verb::List { view } => object_verbs::list::<Domains>(env, &session, &view).await,
@@ -96,12 +96,12 @@ impl ObjectKind for Domains {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        let reply = ask!(session, what, fresh, AdminClient.list_domains(request))?;
+        let reply = mdm_read!(session, what, fresh, AdminClient.list_domains(request))?;
         Ok(reply.domains.iter().map(record).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        change!(session, what, AdminClient.delete_domain(request)).map(drop)
+        mdm_write!(session, what, AdminClient.delete_domain(request)).map(drop)
     }
 }
 

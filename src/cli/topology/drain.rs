@@ -8,7 +8,7 @@ use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest, topology_clien
 use crate::{
     cli::CommandEnv,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     units::format_duration,
 };
 
@@ -62,7 +62,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
     let (label, (sds, device_id)) = (object.label(), object.request_fields());
     let what = format!("drain {label}");
     let request = DrainRequest { request: None, sds, device_id, cancel: args.cancel };
-    let mut reply = change!(session, &what, TopologyClient.drain(request))?;
+    let mut reply = mdm_write!(session, &what, TopologyClient.drain(request))?;
     if args.cancel {
         eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
         return Ok(());
@@ -85,8 +85,12 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
         tokio::time::sleep(POLL_INTERVAL).await;
         let (sds, device_id) = object.request_fields();
         let fresh = Freshness::Linearizable;
-        reply =
-            ask!(session, &what, fresh, TopologyClient.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
+        reply = mdm_read!(
+            session,
+            &what,
+            fresh,
+            TopologyClient.show_drain(ShowDrainRequest { stale: false, sds, device_id })
+        )?;
         if !reply.draining {
             return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
         }

@@ -18,7 +18,7 @@ use crate::{
     },
     confirm::ConfirmArgs,
     error::Failure,
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
     output::Record,
 };
 
@@ -82,7 +82,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("create fault set {name}");
             let domain = domain.unwrap_or_default();
             let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
-            change!(session, &what, TopologyClient.create_fault_set(request))?;
+            mdm_write!(session, &what, TopologyClient.create_fault_set(request))?;
             object_verbs::print::<FaultSets>(env, &session, &name).await
         }
         Verb::List { view } => object_verbs::list::<FaultSets>(env, &session, &view).await,
@@ -104,12 +104,12 @@ impl ObjectKind for FaultSets {
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
-        let reply = ask!(session, what, fresh, TopologyClient.list_fault_sets(request))?;
+        let reply = mdm_read!(session, what, fresh, TopologyClient.list_fault_sets(request))?;
         Ok(reply.fault_sets.iter().map(|row| record(row, &domains)).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        change!(session, what, TopologyClient.delete_fault_set(request)).map(drop)
+        mdm_write!(session, what, TopologyClient.delete_fault_set(request)).map(drop)
     }
 }
 

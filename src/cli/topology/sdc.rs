@@ -24,7 +24,7 @@ use crate::{
     confirm::ConfirmArgs,
     daemon::SdcArgs,
     error::Failure,
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
 };
 
@@ -119,18 +119,18 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Add { name, if_not_exists } => {
             let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
-            change!(session, &what, AdminClient.create_sdc(request))?;
+            mdm_write!(session, &what, AdminClient.create_sdc(request))?;
             object_verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
-            change!(session, &format!("approve client {name}"), AdminClient.approve_sdc(request))?;
+            mdm_write!(session, &format!("approve client {name}"), AdminClient.approve_sdc(request))?;
             object_verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
             let (started, what) = (Instant::now(), format!("revoke client {name}"));
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
-            let reply = change!(session, &what, AdminClient.approve_sdc(request))?;
+            let reply = mdm_write!(session, &what, AdminClient.approve_sdc(request))?;
             wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
             object_verbs::print::<Clients>(env, &session, &name).await
         }
@@ -151,7 +151,7 @@ impl ObjectKind for Clients {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        let reply = ask!(session, what, fresh, AdminClient.list_sdcs(request))?;
+        let reply = mdm_read!(session, what, fresh, AdminClient.list_sdcs(request))?;
         Ok(reply.sdcs.iter().map(record).collect())
     }
 
@@ -161,7 +161,7 @@ impl ObjectKind for Clients {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        change!(session, what, AdminClient.delete_sdc(request)).map(drop)
+        mdm_write!(session, what, AdminClient.delete_sdc(request)).map(drop)
     }
 }
 

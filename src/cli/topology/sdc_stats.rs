@@ -16,7 +16,7 @@ use crate::{
     },
     daemon_probe::{self, ProbeResult},
     error::Failure,
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Document, Record, Value},
     units::format_size,
 };
@@ -32,7 +32,7 @@ pub(crate) async fn show(
     view.show(env, async || {
         let fresh = view.freshness();
         let request = sdc.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
-        let rows = ask!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
+        let rows = mdm_read!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
         let answers = futures::future::join_all(rows.iter().map(|row| client_records(row, session.tls()))).await;
         Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
     })
@@ -42,7 +42,7 @@ pub(crate) async fn show(
 /// The number of NBD connections to a volume on a client; `None` if the client does not answer or does not serve it.
 pub(crate) async fn connections(session: &Session, volume: &str, sdc: &str) -> Option<u32> {
     let request = ListRequest { stale: true, name: sdc.to_owned() };
-    let reply = ask!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
+    let reply = mdm_read!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
     let component = reply.sdcs.into_iter().next()?.component?;
     let endpoint = component.addresses?.management.parse().ok()?;
     let ProbeResult::Serving(stats) = daemon_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await else {

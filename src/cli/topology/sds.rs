@@ -20,7 +20,7 @@ use crate::{
     confirm::ConfirmArgs,
     daemon::SdsArgs,
     error::Failure,
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
 };
 
@@ -113,7 +113,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
-            change!(session, &what, AdminClient.create_sds(request))?;
+            mdm_write!(session, &what, AdminClient.create_sds(request))?;
             object_verbs::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
@@ -144,7 +144,7 @@ impl ObjectKind for Servers {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
         let sets = Names::fault_sets(session, fresh).await?;
-        let reply = ask!(session, what, fresh, AdminClient.list_sds(request))?;
+        let reply = mdm_read!(session, what, fresh, AdminClient.list_sds(request))?;
         Ok(reply.sds.iter().map(|row| record(row, &domains, &sets)).collect())
     }
 
@@ -154,7 +154,7 @@ impl ObjectKind for Servers {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        change!(session, what, AdminClient.delete_sds(request)).map(drop)
+        mdm_write!(session, what, AdminClient.delete_sds(request)).map(drop)
     }
 }
 

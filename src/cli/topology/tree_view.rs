@@ -15,7 +15,7 @@ use crate::{
         shared::{name_lookup::list_all, watch_flags::ViewArgs},
     },
     error::Failure,
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{self, Document, Format, Record, Value},
     units::format_size,
 };
@@ -106,12 +106,13 @@ impl Node {
 async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
     let request: ListRequest = list_all(fresh);
     let what = "show the topology";
-    let registry = ask!(session, what, fresh, DiscoveryClient.topology(TopologyRequest { stale: fresh.is_stale() }))?;
-    let domains = ask!(session, what, fresh, AdminClient.list_domains(request.clone()))?.domains;
-    let sets = ask!(session, what, fresh, TopologyClient.list_fault_sets(request.clone()))?.fault_sets;
-    let pools = ask!(session, what, fresh, AdminClient.list_pools(request.clone()))?.pools;
-    let servers = ask!(session, what, fresh, AdminClient.list_sds(request.clone()))?.sds;
-    let volumes = ask!(session, what, fresh, AdminClient.list_volumes(request))?.volumes;
+    let registry =
+        mdm_read!(session, what, fresh, DiscoveryClient.topology(TopologyRequest { stale: fresh.is_stale() }))?;
+    let domains = mdm_read!(session, what, fresh, AdminClient.list_domains(request.clone()))?.domains;
+    let sets = mdm_read!(session, what, fresh, TopologyClient.list_fault_sets(request.clone()))?.fault_sets;
+    let pools = mdm_read!(session, what, fresh, AdminClient.list_pools(request.clone()))?.pools;
+    let servers = mdm_read!(session, what, fresh, AdminClient.list_sds(request.clone()))?.sds;
+    let volumes = mdm_read!(session, what, fresh, AdminClient.list_volumes(request))?.volumes;
 
     let id = pflex_proto::ids::ClusterId::from_slice(&registry.cluster_id).map(|id| id.to_string()).unwrap_or_default();
     let mut root = Node::new("cluster", id, format!("revision {}", registry.revision));

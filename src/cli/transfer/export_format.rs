@@ -1,7 +1,8 @@
-//! The format of `volume export` and `volume import`. It is written and read front to back, so it can go through a pipe.
+//! The format of `volume export` and `volume import`. It is written and read front to back, so it can go through a
+//! pipe.
 //!
-//! After the magic `PFLEXVOL` and the version (u32) come frames; all numbers are little endian. A frame is its kind (u32), an offset
-//! (u64), a length (u64), a payload, and the CRC32C of those four (u32).
+//! After the magic `PFLEXVOL` and the version (u32) come frames; all numbers are little endian. A frame is its kind
+//! (u32), an offset (u64), a length (u64), a payload, and the CRC32C of those four (u32).
 //!
 //! | kind | offset | payload |
 //! |---|---|---|
@@ -10,8 +11,8 @@
 //! | 3 zeros | in the volume | none; the length is that of the zeros |
 //! | 4 end, the last | 0 | SHA-256 of every byte before this frame |
 //!
-//! Data and zeros come in rising order, without overlaps, at most [`MAX_RECORD`] bytes each. The CRC keeps a damaged frame from
-//! being acted on; the digest finds frames that are missing.
+//! Data and zeros come in rising order, without overlaps, at most [`MAX_RECORD`] bytes each. The CRC keeps a damaged
+//! frame from being acted on; the digest finds frames that are missing.
 
 use std::io;
 

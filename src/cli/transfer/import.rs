@@ -31,7 +31,7 @@ use super::{
 use crate::{
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},
     error::{Exit, Failure},
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
 };
 
 /// The snapshot label that holds the [`Origin::id`] of the imported stream.
@@ -70,7 +70,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         write_chain(session, &client, volume.clone(), chain).await?;
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
-        let renamed = change!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
+        let renamed = mdm_write!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
         // The data is complete, so even if the rename failed, the next import must not delete this volume.
         let unlabelled = label(session, &volume, TARGET_LABEL, "").await;
         if let Err(failure) = unlabelled {
@@ -113,7 +113,7 @@ async fn create(
                 .remedy("leave out --pool and --key-file"));
         }
         let source = by_id(find_base(session, base).await?.id);
-        return change!(
+        return mdm_write!(
             session,
             what,
             SnapshotsClient.clone_volume(pb::CloneVolumeRequest { request: None, source, name })
@@ -126,7 +126,7 @@ async fn create(
         (pool.unwrap_or_else(|| "default".to_owned()), key_file.map(new_key).transpose()?.unwrap_or_default());
     let request =
         pb::CreateVolumeRequest { name, pool, size_bytes: header.size_bytes, wrapped_key, ..Default::default() };
-    change!(session, what, AdminClient.create_volume(request))
+    mdm_write!(session, what, AdminClient.create_volume(request))
 }
 
 /// Finds the base snapshot or its newest import. A snapshot that was made writable may have changed and is skipped.
@@ -149,9 +149,9 @@ async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Resu
     let (name, what) = (by_id(volume.id), "resize the imported volume");
     if size_bytes < volume.size_bytes {
         let request = pb::ShrinkVolumeRequest { request: None, volume: name, size_bytes, discard_data: true };
-        *volume = change!(session, what, SnapshotsClient.shrink(request))?;
+        *volume = mdm_write!(session, what, SnapshotsClient.shrink(request))?;
     } else if size_bytes > volume.size_bytes {
-        *volume = change!(
+        *volume = mdm_write!(
             session,
             what,
             AdminClient.resize_volume(pb::ResizeVolumeRequest { request: None, name, size_bytes })
@@ -201,7 +201,7 @@ async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut ExportFile) -> R
 async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) -> Result<Volume, Failure> {
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
-    let take = async || change!(session, &link.what, SnapshotsClient.create(request.clone()));
+    let take = async || mdm_write!(session, &link.what, SnapshotsClient.create(request.clone()));
     let taken = match take().await {
         Err(failure) if failure.to_string().contains(&TreeError::ChainTooLong.to_string()) => {
             eprintln!("the base has too many snapshots below it; copying the shared data into the new volume");
@@ -217,9 +217,9 @@ async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) ->
 async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
     let (what, volume) = ("flatten the imported volume", by_id(volume.id));
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };
-    change!(session, what, RelocationClient.move_volume(request))?;
+    mdm_write!(session, what, RelocationClient.move_volume(request))?;
     let request = pb::ShowMoveRequest { volume };
-    while ask!(session, what, FRESH, RelocationClient.show_move(request.clone()))?.moving.is_some() {
+    while mdm_read!(session, what, FRESH, RelocationClient.show_move(request.clone()))?.moving.is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
@@ -229,12 +229,12 @@ async fn label(session: &Session, volume: &Volume, key: &str, value: &str) -> Re
     let labels = [(key.to_owned(), value.to_owned())].into();
     let request =
         pb::SetLabelsRequest { request: None, kind: EntityKind::Volume.into(), name: by_id(volume.id), labels };
-    change!(session, &format!("label {}", volume.name), PropertiesClient.set_labels(request)).map(drop)
+    mdm_write!(session, &format!("label {}", volume.name), PropertiesClient.set_labels(request)).map(drop)
 }
 
 /// The ids of the volumes with this label.
 pub(super) async fn volumes_with_label(session: &Session, key: &str, value: &str) -> Result<Vec<u64>, Failure> {
     let request = pb::ListPropertiesRequest { kind: EntityKind::Volume.into(), ..Default::default() };
-    let rows = ask!(session, "list labels", FRESH, PropertiesClient.list(request))?.rows;
+    let rows = mdm_read!(session, "list labels", FRESH, PropertiesClient.list(request))?.rows;
     Ok(rows.iter().filter(|row| row.labels.get(key).is_some_and(|found| found == value)).map(|row| row.id).collect())
 }

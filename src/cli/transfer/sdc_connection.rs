@@ -22,7 +22,7 @@ use super::{FRESH, nbd::Disk, temporary_mapping};
 use crate::{
     cli::{help::name_completion::NameKind, shared::name_lookup::list_named},
     error::{Exit, Failure},
-    mdm_client::{Session, ask},
+    mdm_client::{Session, mdm_read},
 };
 
 /// Delay between connection attempts while the client has not yet learned of a new mapping or size.
@@ -55,7 +55,7 @@ impl<'a> Client<'a> {
     /// Never picks one of several clients on other hosts, because the mapping exposes the data to that host.
     pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = list_named(FRESH, args.sdc.as_deref().unwrap_or_default());
-        let mut rows = ask!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
+        let mut rows = mdm_read!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
         let is_in_application =
             |row: &SdcRow| row.sdc.iter().flat_map(|sdc| &sdc.addresses).any(|at| at.nbd.is_empty());
         rows.retain(|row| !is_in_application(row));

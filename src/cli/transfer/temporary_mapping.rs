@@ -16,7 +16,7 @@ use pflex_proto::{
 use super::{FRESH, signals::Signals};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
 };
 
 /// Well below the leader's expiry of a temporary mapping, which is at least 10 s.
@@ -35,7 +35,7 @@ pub(super) async fn while_mapped<T>(
     let what = format!("map {} to {}", volume.name, sdc.name);
     let holder = MappingHolder { volume_id: volume.id, sdc_id: sdc.id, holder: rand::random() };
     let request = AcquireMappingRequest { request: None, holder: Some(holder), access: access.into() };
-    let acquired = match change!(session, &what, TemporaryMappingsClient.acquire(request)) {
+    let acquired = match mdm_write!(session, &what, TemporaryMappingsClient.acquire(request)) {
         Err(failure) if failure.is_unimplemented() => false,
         reply => reply?.acquired,
     };
@@ -54,7 +54,7 @@ pub(super) async fn while_mapped<T>(
         let outcome =
             if outcome.is_err() && is_lost(session, holder).await { Err(mapping_lost(volume, sdc)) } else { outcome };
         let what = format!("unmap {}", volume.name);
-        if let Err(failure) = ask!(session, &what, FRESH, TemporaryMappingsClient.release(holder)) {
+        if let Err(failure) = mdm_read!(session, &what, FRESH, TemporaryMappingsClient.release(holder)) {
             eprintln!("warning: {}", failure.remedy("the mapping will expire"));
         }
         return outcome;
@@ -64,7 +64,7 @@ pub(super) async fn while_mapped<T>(
     }
     let request =
         MapVolumeRequest { volume: by_id(volume.id), sdc: by_id(sdc.id), access: access.into(), ..Default::default() };
-    change!(session, &what, AdminClient.map_volume(request))?;
+    mdm_write!(session, &what, AdminClient.map_volume(request))?;
     let outcome = signals.interrupt(work).await;
     if let Err(failure) = unmap(session, volume, sdc.id).await {
         eprintln!("warning: {failure}");
@@ -75,7 +75,7 @@ pub(super) async fn while_mapped<T>(
 /// Unmaps the volume; succeeds if the mapping no longer exists.
 pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Result<(), Failure> {
     let request = UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(sdc) };
-    match change!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)) {
+    match mdm_write!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)) {
         Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -84,7 +84,7 @@ pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Resul
 /// Renews the mapping, and returns whether the leader says that it is gone.
 async fn is_lost(session: &Session, holder: MappingHolder) -> bool {
     let session = session.with_timeout(RENEW_TIMEOUT);
-    let renewed = ask!(session, "renew a mapping", FRESH, TemporaryMappingsClient.renew(holder));
+    let renewed = mdm_read!(session, "renew a mapping", FRESH, TemporaryMappingsClient.renew(holder));
     renewed.is_err_and(|failure| failure.exit() == Exit::NotFound)
 }
 

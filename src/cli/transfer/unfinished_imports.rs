@@ -22,7 +22,7 @@ use crate::{
         topology::sdc_stats::connections,
     },
     error::{Exit, Failure},
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
 };
 
 /// The label that holds a temporary volume's final name.
@@ -61,18 +61,18 @@ pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     let delete = async {
         let Some(volume) = find(session, id).await? else { return Ok(()) };
         let show = pb::ShowMoveRequest { volume: by_id(id) };
-        if ask!(session, "show a move", FRESH, RelocationClient.show_move(show))?.moving.is_some() {
+        if mdm_read!(session, "show a move", FRESH, RelocationClient.show_move(show))?.moving.is_some() {
             let request = pb::CancelMoveRequest { request: None, volume: by_id(id) };
-            change!(session, &format!("stop flattening {}", volume.name), RelocationClient.cancel_move(request))?;
+            mdm_write!(session, &format!("stop flattening {}", volume.name), RelocationClient.cancel_move(request))?;
         }
         for mapping in &volume.mappings {
             unmap(session, &volume, mapping.sdc_id).await?;
         }
         let snapshots = snapshot::list(session, FRESH, &by_id(id), None).await?.iter().map(|it| by_id(it.id)).collect();
         let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-        change!(session, "delete imported snapshots", SnapshotsClient.delete(request))?;
+        mdm_write!(session, "delete imported snapshots", SnapshotsClient.delete(request))?;
         let request = pb::DeleteRequest { request: None, name: by_id(id) };
-        change!(session, &format!("delete volume {}", volume.name), AdminClient.delete_volume(request)).map(drop)
+        mdm_write!(session, &format!("delete volume {}", volume.name), AdminClient.delete_volume(request)).map(drop)
     };
     match delete.await {
         Err(failure) if failure.exit() == Exit::NotFound && find(session, id).await?.is_none() => Ok(()),
@@ -82,7 +82,7 @@ pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
 
 /// The temporary volumes whose final name is `name`. Fails if that name is taken.
 async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failure> {
-    let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
+    let mut volumes = mdm_read!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
     if let Some(taken) = volumes.iter().find(|volume| volume.name.split('@').next() == Some(name)) {
         return Err(Failure::new(Exit::Conflict, format!("import volume {name}: {} exists", taken.name))
             .remedy("an import creates a new volume, so choose another name"));
@@ -125,7 +125,7 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
 /// The time since a mapping of the volume was renewed; none if it has no temporary mapping.
 async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Failure> {
     let request = pb::ListTemporaryMappingsRequest { volume_id: volume.id };
-    match ask!(session, "list temporary mappings", FRESH, TemporaryMappingsClient.list(request)) {
+    match mdm_read!(session, "list temporary mappings", FRESH, TemporaryMappingsClient.list(request)) {
         Err(failure) if failure.is_unimplemented() => Ok(None),
         reply => Ok(reply?.mappings.iter().map(|mapping| mapping.idle_ms).min()),
     }
@@ -133,7 +133,7 @@ async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Fail
 
 /// The volume as it is now; none if it was deleted.
 pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, Failure> {
-    match ask!(session, "find a volume", FRESH, AdminClient.list_volumes(list_named(FRESH, &by_id(id)))) {
+    match mdm_read!(session, "find a volume", FRESH, AdminClient.list_volumes(list_named(FRESH, &by_id(id)))) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(None),
         reply => Ok(reply?.volumes.pop()),
     }

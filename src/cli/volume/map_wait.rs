@@ -17,7 +17,7 @@ use crate::{
     },
     daemon_probe::{self, ProbeResult},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     units::format_duration,
 };
 
@@ -50,7 +50,8 @@ async fn not_served_reason(
     sdc: &str,
 ) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
-    let row = expect_one(ask!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
+    let row =
+        expect_one(mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
     let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
     if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered")));

@@ -39,7 +39,7 @@ use super::{
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::Document,
     units::{format_size, parse_new_size, parse_rate, parse_volume_size},
 };
@@ -253,7 +253,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 if_not_exists,
                 wrapped_key: wrapped_key.map_err(key_failure)?.unwrap_or_default(),
             };
-            let volume = change!(session, &what, AdminClient.create_volume(request))?;
+            let volume = mdm_write!(session, &what, AdminClient.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
             warnings::warn_if_overcommitted(&session, &volume).await;
@@ -263,7 +263,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let (session, what) =
                 (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
             let request = CloneVolumeRequest { request: None, source, name };
-            let volume = change!(session, &what, SnapshotsClient.clone_volume(request))?;
+            let volume = mdm_write!(session, &what, SnapshotsClient.clone_volume(request))?;
             warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
@@ -273,7 +273,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let names = Lookup::load(&session, fresh).await?;
-                let mut reply = ask!(session, "list volumes", fresh, AdminClient.list_volumes(list_all(fresh)))?;
+                let mut reply = mdm_read!(session, "list volumes", fresh, AdminClient.list_volumes(list_all(fresh)))?;
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
@@ -295,7 +295,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Rename { name, new_name } => {
             let what = format!("rename volume {name} to {new_name}");
             let request = RenameRequest { request: None, name, new_name };
-            let volume = change!(session, &what, AdminClient.rename_volume(request))?;
+            let volume = mdm_write!(session, &what, AdminClient.rename_volume(request))?;
             print(env, &session, &volume).await
         }
         Verb::Resize { name, size, discard_data, confirm: args } => {
@@ -326,7 +326,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("limit volume {volume} at {sdc}");
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
-            let volume = change!(session, &what, AdminClient.limit_mapping(request))?;
+            let volume = mdm_write!(session, &what, AdminClient.limit_mapping(request))?;
             print(env, &session, &volume).await
         }
         Verb::Unmap { volume, sdc, wait, yes } => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
@@ -335,7 +335,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let action = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
             let (what, request) =
                 (format!("delete volume {name}"), DeleteRequest { request: None, name: name.clone() });
-            let delete = async |session: &Session| change!(session, &what, AdminClient.delete_volume(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, AdminClient.delete_volume(request));
             if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("volume {name} is deleted");
                 if snapshot::list(&session, Freshness::Linearizable, &name, None)
@@ -375,12 +375,12 @@ async fn resize(
             false => format!("shrink volume {name} from {old} to {new} if it has no data beyond the new size"),
         };
         let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
-        let shrink = async |session: &Session| change!(session, &what, SnapshotsClient.shrink(request));
+        let shrink = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.shrink(request));
         run_confirmed(&snapshot::with_barrier_timeout(env, session), args, &action, &name, shrink).await?
     } else {
         let action = format!("resize volume {name} from {old} to {new}");
         let request = ResizeVolumeRequest { request: None, name: name.clone(), size_bytes: size };
-        let grow = async |session: &Session| change!(session, &what, AdminClient.resize_volume(request));
+        let grow = async |session: &Session| mdm_write!(session, &what, AdminClient.resize_volume(request));
         run_confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
     };
     let Some(volume) = volume else { return Ok(()) };
@@ -424,7 +424,7 @@ fn check_size(what: &str, volume: &Volume, asked: u64) -> Result<(), Failure> {
 
 async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> Result<Volume, Failure> {
     let what = format!("{action} volume {name}");
-    let reply = ask!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
+    let reply = mdm_read!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
     expect_one(reply.volumes, "volume", name)
 }
 

@@ -1,7 +1,8 @@
 //! `pflex volume rotate-key`: wraps the keys of encrypted volumes with a new key. No data is rewritten.
 //!
-//! The keys are unwrapped and wrapped here, so no server sees one. Each volume changes in one step together with its snapshots and
-//! clones. After an interruption every volume has the old or the new key, and running the command again does the rest.
+//! The keys are unwrapped and wrapped here, so no server sees one. Each volume changes in one step together with its
+//! snapshots and clones. After an interruption every volume has the old or the new key, and running the command again
+//! does the rest.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use super::{CommandEnv, NameKind, find, key_failure};
 use crate::{
     cli::shared::name_lookup::list_all,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record},
 };
 
@@ -88,7 +89,8 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         let request = RewrapKeysRequest { request: None, keys: batch.to_vec() };
         let unfinished =
             |failure: Failure| failure.add_remedy(Some("keep the old key until this command succeeds".to_owned()));
-        count += change!(changing, "rotate volume keys", VolumeKeysClient.rewrap(request)).map_err(unfinished)?.volumes;
+        count +=
+            mdm_write!(changing, "rotate volume keys", VolumeKeysClient.rewrap(request)).map_err(unfinished)?.volumes;
     }
     let after = if args.dry_run { before.clone() } else { select(session, &args, &keys).await? };
     env.print(&Document::List("encrypted volumes", after.iter().map(|volume| keys.record(volume)).collect()))?;
@@ -156,7 +158,7 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
         trees.contains(&volume.vtree_id)
             || keys.ring.unwrap(&volume.wrapped_key).is_ok_and(|key| volume_keys.contains(&key))
     };
-    let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
+    let mut volumes = mdm_read!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
     volumes.retain(|volume| !volume.wrapped_key.is_empty() && (args.all || is_related(volume)));
     if !volumes.is_empty() && volumes.iter().all(|volume| keys.wrapping(volume) == Wrapping::Unknown) {
         return Err(wrong_key("any encrypted volume"));
@@ -169,7 +171,8 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
     let mut lacking: BTreeSet<u32> = volumes.iter().flat_map(|it| &it.mappings).map(|it| it.sdc_id).collect();
     let (what, started) = ("ask which keys the clients hold", Instant::now());
     loop {
-        let clients = ask!(session, what, FRESH, VolumeKeysClient.list_client_keys(ListClientKeysRequest {}))?.clients;
+        let clients =
+            mdm_read!(session, what, FRESH, VolumeKeysClient.list_client_keys(ListClientKeysRequest {}))?.clients;
         for client in clients.iter().filter(|client| client.fingerprints.contains(&new.fingerprint())) {
             lacking.remove(&client.sdc_id);
         }
@@ -181,7 +184,7 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let rows = ask!(session, what, FRESH, AdminClient.list_sdcs(list_all(FRESH)))?.sdcs;
+    let rows = mdm_read!(session, what, FRESH, AdminClient.list_sdcs(list_all(FRESH)))?.sdcs;
     let clients = rows.into_iter().filter_map(|row| row.sdc).filter(|sdc| lacking.contains(&sdc.id));
     let names = clients.map(|sdc| sdc.name).collect::<Vec<_>>().join(", ");
     Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by client {names}"))

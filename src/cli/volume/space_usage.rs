@@ -4,7 +4,7 @@ use pflex_proto::pb::{Volume, VolumeUsageRequest, snapshots_client::SnapshotsCli
 
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Record, Value},
 };
 
@@ -29,7 +29,7 @@ pub(in crate::cli) async fn with_usage(
     let (what, request) = (format!("show volume {}", volume.name), VolumeUsageRequest { volume: volume.name.clone() });
     let usage = match fresh {
         Freshness::Stale => None,
-        Freshness::Linearizable => match ask!(session, &what, fresh, SnapshotsClient.usage(request)) {
+        Freshness::Linearizable => match mdm_read!(session, &what, fresh, SnapshotsClient.usage(request)) {
             Err(failure) if failure.is_unimplemented() => None,
             usage => Some(usage?),
         },

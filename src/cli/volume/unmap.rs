@@ -17,7 +17,7 @@ use crate::{
     cli::topology::sdc_stats::connections,
     confirm::ask_yes_no,
     error::{Exit, Failure},
-    mdm_client::{Session, change},
+    mdm_client::{Session, mdm_write},
     units::format_duration,
 };
 
@@ -34,7 +34,7 @@ pub(super) async fn run(
     let started = Instant::now();
     let what = format!("unmap volume {volume} from {sdc}");
     let request = UnmapVolumeRequest { request: None, volume, sdc };
-    let reply = change!(session, &what, AdminClient.unmap_volume(request))?;
+    let reply = mdm_write!(session, &what, AdminClient.unmap_volume(request))?;
     wait_for_revocation(session, &what, ("unmapped", "IO"), started, &reply, wait).await?;
     match &reply.volume {
         Some(volume) => print(env, session, volume).await,

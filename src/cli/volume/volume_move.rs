@@ -11,7 +11,7 @@ use pflex_proto::pb::{
 use super::{CommandEnv, NameKind};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
     units::format_size,
 };
@@ -55,7 +55,7 @@ pub(super) async fn move_volume(env: &CommandEnv, session: &Session, args: MoveA
     }
     if cancel {
         let request = CancelMoveRequest { request: None, volume: name.clone() };
-        change!(session, &format!("cancel the move of volume {name}"), RelocationClient.cancel_move(request))?;
+        mdm_write!(session, &format!("cancel the move of volume {name}"), RelocationClient.cancel_move(request))?;
     }
     print(env, fetch_move(session, &format!("show the move of volume {name}"), &name).await?)
 }
@@ -77,7 +77,7 @@ async fn start_move(
     wait: bool,
 ) -> Result<(), Failure> {
     let (name, started) = (request.volume.clone(), Instant::now());
-    let to_tree = change!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
+    let to_tree = mdm_write!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
     let mut last_report = started;
     loop {
         let shown = fetch_move(session, what, &name).await?;
@@ -101,7 +101,7 @@ async fn start_move(
 }
 
 async fn fetch_move(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
-    ask!(
+    mdm_read!(
         session,
         what,
         Freshness::Linearizable,

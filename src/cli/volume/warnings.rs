@@ -3,12 +3,12 @@
 use pflex_common::safety_warnings;
 use pflex_proto::pb::{ListRequest, PoolRow, Volume, admin_client::AdminClient};
 
-use crate::mdm_client::{Freshness, Session, ask};
+use crate::mdm_client::{Freshness, Session, mdm_read};
 
 /// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
 pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
     let request = ListRequest { stale: true, name: String::new() };
-    let Ok(reply) = ask!(session, "list pools", Freshness::Stale, AdminClient.list_pools(request)) else { return };
+    let Ok(reply) = mdm_read!(session, "list pools", Freshness::Stale, AdminClient.list_pools(request)) else { return };
     let is_its = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);
     if let Some(words) = reply.pools.iter().find(is_its).and_then(safety_warnings::overcommitted) {
         eprintln!("note: {words}");

@@ -66,8 +66,8 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Reads the table as a `T`, or returns at least one problem. Serde stops at the first, so each wrong key is taken out and the
-/// rest is read again.
+/// Reads the table as a `T`, or returns at least one problem. Serde stops at the first, so each wrong key is taken out
+/// and the rest is read again.
 pub(in crate::daemon) fn deserialize_table<T: DeserializeOwned>(
     table: &Table,
     source: &KeyLines,

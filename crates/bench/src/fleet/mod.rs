@@ -4,7 +4,7 @@
 //!
 //! Prints the CPU time that each MDM member used meanwhile, and then the cost of leader changes.
 //!
-//! Reading order: `component` (one server or client), `streams` (the counters), `change` (leader changes).
+//! Reading order: `component` (one server or client), `streams` (the counters), `leader_change` (leader changes).
 
 mod component;
 mod leader_change;

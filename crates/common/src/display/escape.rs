@@ -1,6 +1,7 @@
 //! Keeps users' text from being executed by what displays it: a terminal or a spreadsheet. Pure.
 //!
-//! Control characters are written as in JSON (`\n`, `\u001b`), so an escaped JSON document has the same value as before.
+//! Control characters are written as in JSON (`\n`, `\u001b`), so an escaped JSON document has the same value as
+//! before.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Formats durations and states for people, so that the command line, the console and messages agree.
+//! Formats output for people, so that the command line, the console and messages agree.
 
 pub mod escape;
 pub mod size;

@@ -48,7 +48,7 @@ impl FromStr for Since {
 /// Milliseconds since 1970 from `2026-03-01`, `2026-03-01 14:30` or RFC 3339.
 ///
 /// # Errors
-/// Says what to write.
+/// If the text is invalid; the message shows the accepted forms.
 pub fn parse_date(text: &str) -> Result<u64, String> {
     milliseconds(&text.trim().to_ascii_uppercase()).ok_or_else(|| {
         "a date must be a valid day from 1970 on, like 2026-03-01, 2026-03-01T14:30 or 2026-03-01T14:30:00+01:00"

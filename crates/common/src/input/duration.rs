@@ -20,10 +20,11 @@ const UNITS: [(&[&str], u64); 9] = [
     (&["y", "yr", "year", "years"], 365 * DAY_US),
 ];
 
-/// A duration from `90s`, `1h30m`, `1.5h`, `30min`, `1w` or `6mo`; a bare number is seconds. Its milliseconds fit a `u64`.
+/// A duration from `90s`, `1h30m`, `1.5h`, `30min`, `1w` or `6mo`; a bare number is seconds. Its milliseconds fit a
+/// `u64`.
 ///
 /// # Errors
-/// Says what to write.
+/// If the text is invalid; the message shows the accepted forms.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = microseconds(text).and_then(|us| {
         Duration::from_millis((us / 1_000).try_into().ok()?).checked_add(Duration::from_micros((us % 1_000) as u64))
@@ -31,7 +32,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "a time is a number and a unit, like 500ms, 90s, 30min, 1h30m, 1.5d, 2w or 6mo".to_owned())
 }
 
-/// A warning for a valid duration that may be far shorter than its author meant: `6M` is not six months, `30` not 30 days.
+/// A warning for a valid duration that may be far shorter than its author meant: `6M` is not six months, `30` not 30
+/// days.
 pub fn duration_warning(text: &str) -> Option<String> {
     let (text, terms) = (text.trim(), terms(text)?);
     let plural = |number: &str| if number == "1" { "" } else { "s" };

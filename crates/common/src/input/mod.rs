@@ -1,7 +1,8 @@
 //! Sizes, rates, durations and dates as people type them. Pure.
 //!
-//! Flags, configuration files, cluster settings and the console all parse here, so a spelling means the same everywhere.
-//! Units are case-insensitive. An error is a sentence that says what to write; the caller names the flag or key.
+//! Flags, configuration files, cluster settings and the console all parse here, so a spelling means the same
+//! everywhere. Units are case-insensitive. An error is a sentence that says what to write; the caller names the flag or
+//! key.
 
 mod date;
 mod duration;

@@ -1,4 +1,5 @@
-//! Values of cluster settings and configuration keys. The suffix of a key names its unit, and a bare number is in that unit.
+//! Values of cluster settings and configuration keys. The suffix of a key names its unit, and a bare number is in that
+//! unit.
 
 use super::{parse_duration, parse_rate, parse_size};
 
@@ -14,7 +15,7 @@ pub struct SettingValue {
 /// Parses the value of `key`: `10m` for `rebuild.delay_ms` is 600,000.
 ///
 /// # Errors
-/// Says what to write.
+/// If the text is invalid; the message shows the accepted forms.
 pub fn parse_setting(key: &str, text: &str) -> Result<SettingValue, String> {
     let text = text.trim();
     let bare = if key.ends_with("_percent") { text.trim_end_matches('%').trim_end() } else { text };
@@ -31,8 +32,8 @@ pub fn parse_setting(key: &str, text: &str) -> Result<SettingValue, String> {
     Ok(SettingValue { value, note })
 }
 
-/// The number that a string in a configuration file stands for. None if the key has no unit, or the string is not a whole
-/// number of that unit; the caller then reports a value of the wrong type.
+/// The number that a string in a configuration file stands for. None if the key has no unit, or the string is not a
+/// whole number of that unit; the caller then reports a value of the wrong type.
 pub fn config_value(key: &str, text: &str) -> Option<i64> {
     Unit::for_key(key)?;
     // A quoted "60" is refused for a time, as for any other number. Sizes have always been allowed in quotes.

@@ -12,7 +12,7 @@ const TOO_LARGE: &str = "a size must be below 16EiB";
 /// Bytes from `512MiB`, `10 GB`, `10Gi`, `1.5T` or `4096`. A fraction of a byte is rounded up.
 ///
 /// # Errors
-/// Says what to write.
+/// If the text is invalid; the message shows the accepted forms.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let malformed = || "a size is a number and a unit, like 512MiB, 10GB or 1.5T".to_owned();
     let (term, _) = Term::split(text).filter(|(_, rest)| rest.is_empty()).ok_or_else(malformed)?;
@@ -23,7 +23,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 /// Bytes per second from `100MB/s`, or from a size alone.
 ///
 /// # Errors
-/// Says what to write. `100Mb/s` is refused: it usually means bits, and a limit would be eight times too high.
+/// If the text is invalid. `100Mb/s` is refused: it usually means bits, and a limit would be eight times too high.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
     let (size, per) = text.split_once('/').unwrap_or((text, ""));
     let is_per_second = ["s", "sec", "second"].iter().any(|second| per.trim().eq_ignore_ascii_case(second));
@@ -72,7 +72,7 @@ impl FromStr for VolumeSize {
     fn from_str(text: &str) -> Result<Self, String> {
         let typed_bytes = parse_size(text)?;
         let block = u64::from(BLOCK_SIZE);
-        // Who types `10` has forgotten the unit, and does not want a volume of one block.
+        // A bare `10` most likely lacks its unit; nobody wants a volume of one block.
         if typed_bytes == 0 || (typed_bytes < block && !text.contains(char::is_alphabetic)) {
             return Err("a volume has at least 4KiB; write the size with a unit, like 10GiB".to_owned());
         }
@@ -90,7 +90,8 @@ pub enum NewSize {
 }
 
 impl NewSize {
-    /// The new size of a volume that has `current_bytes`. An overflow gives a size that the cluster refuses as too large.
+    /// The new size of a volume that has `current_bytes`. An overflow gives a size that the cluster refuses as too
+    /// large.
     pub fn resolve(self, current_bytes: u64) -> u64 {
         match self {
             Self::Absolute(size) => size.bytes,

@@ -237,13 +237,13 @@ mod tests {
         };
         let deleted = |map: &ClusterMap| (1..13).filter(|id| map.is_deleted(VolumeId(*id))).collect::<Vec<_>>();
         let mut map = ClusterMap::from_full(full.clone()).unwrap();
-        assert_eq!(deleted(&map), [1, 4, 6, 8, 10], "not what is newer, unaccounted for or there");
+        assert_eq!(deleted(&map), [1, 4, 6, 8, 10], "newer, unaccounted and existing volumes are not deleted");
         let removed = vec![pb::Removed { kind: pb::ObjectKind::Volume.into(), id: 9 }];
         map.apply(pb::MapUpdate { revision: 11, volumes: vec![volume(12, "c")], removed, ..Default::default() })
             .unwrap();
         assert_eq!(deleted(&map), [1, 4, 6, 8, 9, 10, 11]);
         let silent = ClusterMap::from_full(pb::ClusterMap { last_volume_id: None, ..full }).unwrap();
-        assert!(deleted(&silent).is_empty(), "an MDM that does not keep account");
+        assert!(deleted(&silent).is_empty(), "the MDM does not track deleted volumes");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! A copy-on-write table shared between map versions: a change copies only one of its 1,024 buckets.
 //!
-//! Rows are in buckets by their key, and buckets are shared between versions. What differs between two versions is found
-//! by comparing buckets, so that following a change costs as much as the change. Rejected: a hash trie, which needs a
-//! library or some hundred lines more, and is no faster at the half a million volumes that there may be.
+//! Rows are in buckets by their key, and buckets are shared between versions. What differs between two versions is
+//! found by comparing buckets, so that following a change costs as much as the change. Rejected: a hash trie, which
+//! needs a library or some hundred lines more, and is no faster at the half a million volumes that there may be.
 
 use std::{fmt, sync::Arc};
 

@@ -75,7 +75,7 @@ pub struct DeviceInfo {
     pub pool: Option<PoolId>,
     /// Bytes of its data area.
     pub capacity: ByteCount,
-    /// In service: open in its server's registered process, and not found lost since.
+    /// In service: open in its server's registered process, and not found down since.
     pub alive: bool,
 }
 

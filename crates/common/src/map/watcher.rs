@@ -309,7 +309,7 @@ mod tests {
         let client = MdmClient::new("test", members, &net::TlsContext::plaintext());
         let mut map = watch_from(Some(at_ten()), client, ComponentKind::Sdc, 1, Shutdown::new());
         let caught_up = map.wait_for(|map| map.as_ref().is_some_and(|map| map.revision == Revision(20)));
-        assert!(tokio::time::timeout(Duration::from_secs(60), caught_up).await.is_ok(), "the map stands still");
+        assert!(tokio::time::timeout(Duration::from_secs(60), caught_up).await.is_ok(), "the map was not updated");
         serving.abort();
     }
 }

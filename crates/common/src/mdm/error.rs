@@ -10,7 +10,8 @@ use crate::{display::format_duration, net::CertificateProblem};
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum MdmError {
-    /// No member answered as leader in time, possibly for a [certificate problem](Self::certificate_problem). Nothing was executed.
+    /// No member answered as leader in time, possibly for a [certificate problem](Self::certificate_problem). Nothing
+    /// was executed.
     #[error("{}", no_leader(members, *waited, last.as_deref()))]
     NoLeader {
         /// The members that were tried.

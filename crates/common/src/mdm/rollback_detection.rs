@@ -177,9 +177,9 @@ mod tests {
         assert_eq!(later.newest(), Some(point(1, 60)), "a member that lags changes nothing");
         later.set_cluster(CLUSTER);
         later.advance(point(2, 5));
-        assert_eq!(later.newest(), Some(point(2, 5)), "after a restore revisions begin anew");
+        assert_eq!(later.newest(), Some(point(2, 5)), "revisions restart after a restore");
         later.set_cluster(ClusterId::from_bytes([4; 16]));
-        assert_eq!(later.newest(), None, "of another cluster");
+        assert_eq!(later.newest(), None, "another cluster's position is discarded");
         for bad in ["", "1 x 1.60.7", "2 03030303-0303-0303-0303-030303030303 1.60.7"] {
             std::fs::write(&path, bad).unwrap();
             assert_eq!(History::open(Some(path.clone())).newest(), None);

@@ -1,8 +1,9 @@
 //! Keeps passwords and tokens off the network while it is unknown whether the cluster uses TLS.
 //!
-//! A client without the CA certificate speaks plain text, and an MDM that requires TLS can only refuse a request after it has
-//! crossed the network. So a request with a secret is preceded by one without, and is sent only if the MDM accepts that one.
-//! The result is not cached: the cluster may begin to require TLS at any time, and only plain-text clusters pay the round trip.
+//! A client without the CA certificate speaks plain text, and an MDM that requires TLS can only refuse a request after
+//! it has crossed the network. So a request with a secret is preceded by one without, and is sent only if the MDM
+//! accepts that one. The result is not cached: the cluster may begin to require TLS at any time, and only plain-text
+//! clusters pay the round trip.
 
 use std::{
     future::poll_fn,

@@ -1,8 +1,9 @@
 //! Accepts connections, enforcing a connection limit and a handshake timeout.
 //!
-//! A connection beyond the limit evicts an unauthenticated one ([`ConnectionSlots`]). If there is none it is closed at once, so
-//! that the client tries another member instead of waiting in the accept queue. A connection that does not send the
-//! HTTP/2 preface and settings in time is closed, because keepalive pings cannot detect a dead peer before then.
+//! A connection beyond the limit evicts an unauthenticated one ([`ConnectionSlots`]). If there is none it is closed at
+//! once, so that the client tries another member instead of waiting in the accept queue. A connection that does not
+//! send the HTTP/2 preface and settings in time is closed, because keepalive pings cannot detect a dead peer before
+//! then.
 //!
 //! The first byte identifies TLS, which every port accepts once its [`TlsContext`] has a certificate. The first three
 //! bytes identify HTTP/1 clients, to which a listener may serve [`Pages`].
@@ -535,7 +536,7 @@ mod tests {
         first.peer().mark_authenticated();
         let serving = tokio::spawn(async move { next(&mut incoming).await });
         for mut refused in clients.drain(1..) {
-            assert!(matches!(refused.read(&mut [0; 1]).await, Ok(0) | Err(_)), "closed without a word");
+            assert!(matches!(refused.read(&mut [0; 1]).await, Ok(0) | Err(_)), "closed without any data");
         }
         drop(first);
         let mut late = TcpStream::connect(address).await.unwrap();
@@ -578,6 +579,6 @@ mod tests {
         served.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         tokio::time::pause();
         let silent = tokio::time::timeout(Duration::from_secs(180), served.read(&mut [0; 1])).await;
-        assert!(silent.is_err(), "a connection that greeted may be silent");
+        assert!(silent.is_err(), "a connection may be idle after its preface");
     }
 }

@@ -1,9 +1,9 @@
 //! Why a TLS connection to another process failed on a certificate, with the remedy.
 //!
 //! The HTTP/2 layer reduces such failures to "transport error", and in TLS 1.3 a client learns that its own certificate
-//! was rejected only at its first read. So every gRPC connector is wrapped in [`ObservedConnector`], which records the latest
-//! problem for each address, logs it once, and clears it when a connection to that address works or fails for another
-//! reason.
+//! was rejected only at its first read. So every gRPC connector is wrapped in [`ObservedConnector`], which records the
+//! latest problem for each address, logs it once, and clears it when a connection to that address works or fails for
+//! another reason.
 
 use std::{
     io,

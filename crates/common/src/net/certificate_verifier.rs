@@ -1,8 +1,8 @@
 //! This process's certificate and its verification of peers. The certificate and CAs can be replaced at run time: each
 //! handshake reads the current ones.
 //!
-//! A certificate from the built-in CA is verified by the [`ProcessIdentity`] it names, at any address. Other certificates are
-//! verified by host name or IP address.
+//! A certificate from the built-in CA is verified by the [`ProcessIdentity`] it names, at any address. Other
+//! certificates are verified by host name or IP address.
 
 use std::{
     fmt,
@@ -206,7 +206,7 @@ impl TrustStore {
         self.material.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns whether `member` belongs to this cluster. A valid signature is not enough if the CA was copied to
+    /// Returns whether the process belongs to this cluster. A valid signature is not enough if the CA was copied to
     /// another cluster.
     fn is_same_cluster(&self, member: &ProcessIdentity) -> bool {
         self.identity().is_none_or(|own| own.cluster == member.cluster)

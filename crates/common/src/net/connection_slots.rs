@@ -216,7 +216,7 @@ mod tests {
         let third = take(&slots, 1);
         assert_eq!(evicted([&first, &second]), [false, true]);
         second.ticket.mark_authenticated();
-        assert!(!second.ticket.authenticated.load(Ordering::Relaxed), "too late");
+        assert!(!second.ticket.authenticated.load(Ordering::Relaxed), "an evicted slot cannot be authenticated");
         third.ticket.mark_authenticated();
         drop(second);
         assert!(slots.acquire([192, 0, 2, 1].into()).is_none());

@@ -172,7 +172,7 @@ impl DetachedStream {
     /// Deregisters a connection from this thread's reactor.
     ///
     /// # Errors
-    /// The socket's.
+    /// Any socket error.
     pub fn new(stream: DataStream) -> io::Result<Self> {
         match stream {
             Either::Left(stream) => {
@@ -189,7 +189,7 @@ impl DetachedStream {
     /// Registers the connection with this thread's reactor.
     ///
     /// # Errors
-    /// The socket's.
+    /// Any socket error.
     pub fn attach(self) -> io::Result<DataStream> {
         let stream = TcpStream::from_std(self.socket)?;
         let Some(mut tls) = self.tls else { return Ok(Either::Left(PlaintextStream::new(stream, self.registration))) };

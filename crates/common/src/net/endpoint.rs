@@ -132,7 +132,7 @@ impl Endpoint {
     /// are used.
     ///
     /// # Errors
-    /// The socket's, or the resolver's for a name that never resolved in this process.
+    /// Any socket error, or the resolver's error for a name that never resolved in this process.
     pub async fn connect(&self) -> io::Result<TcpStream> {
         self.connect_with(&resolver::SYSTEM).await
     }
@@ -212,7 +212,7 @@ const DATA_USER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Sets the data-plane socket options, on either end: `TCP_NODELAY`, and timeouts that detect a vanished host.
 ///
 /// # Errors
-/// The socket's.
+/// Any socket error.
 pub fn set_data_socket_options(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;

@@ -3,7 +3,7 @@
 //! Whatever listens or connects is given a [`TlsContext`]. Traffic between hosts uses TLS once that has certificates.
 //!
 //! The modules depend one way: addresses, peers and certificate checks know nothing of [`tls_context`], and listeners,
-//! channels and [`data_connection`] connections are built on it.
+//! gRPC channels and [`data_connection`] are built on it.
 
 mod accept;
 mod advertised_address;

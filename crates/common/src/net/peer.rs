@@ -162,7 +162,7 @@ impl Peer {
     }
 }
 
-/// The user whose process has the socket with the address `of` that is connected to `to`. `None` if no process has it.
+/// Returns the uid that owns the socket from `of` to `to`, or `None` if no process holds it.
 fn socket_owner(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     // Some containers lack `sock_diag`. `/proc/net/tcp` always exists, but is slow with many connections.
     owner_from_netlink(of, to).or_else(|_| owner_from_procfs(of, to))
@@ -266,7 +266,7 @@ mod tests {
             let (ours, _theirs) = connected(host);
             let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
             let us = process::geteuid().as_raw();
-            assert_eq!(owner_from_procfs(remote, local).unwrap(), Some(us), "{host}, by the table");
+            assert_eq!(owner_from_procfs(remote, local).unwrap(), Some(us), "{host}, from procfs");
             assert_eq!(socket_owner(remote, local).unwrap(), Some(us), "{host}");
             assert!(Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_trusted_local_user());
             assert!(!Peer::new(Some(remote), Some(local)).is_trusted_local_user(), "without loopback trust");
@@ -279,7 +279,7 @@ mod tests {
             let (ours, theirs) = connected(host);
             let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
             drop(theirs);
-            assert_eq!(owner_from_procfs(remote, local).unwrap(), None, "{host}, by the table");
+            assert_eq!(owner_from_procfs(remote, local).unwrap(), None, "{host}, from procfs");
             assert!(!Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_trusted_local_user(), "{host}");
         }
     }

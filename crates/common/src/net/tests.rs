@@ -127,13 +127,13 @@ async fn migrate_to_tls(tls: &TlsContext, own: &Path) {
     assert_eq!(waits.await.unwrap(), ended);
     let [requests, blocks, inside] = &mut open;
     assert_eq!(read_byte(requests).await, ended);
-    assert_eq!(read_byte(inside).await, Ok(b'x'), "inside the host nobody listens in");
+    assert_eq!(read_byte(inside).await, Ok(b'x'), "loopback connections stay open");
     // With external certificates, the data plane is encrypted only if configured.
     assert_eq!(read_byte(blocks).await, Ok(b'x'));
     assert_eq!(
         read_byte(&mut plaintext_pair(tls, "192.0.2.1:1", Traffic::Requests).await).await,
         ended,
-        "it came too late"
+        "a connection registered after the migration is closed too"
     );
 }
 
@@ -152,13 +152,13 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
     let strange = theirs.issue(host("127.0.0.1"));
     fs::copy(own.path().join(CA_CERTIFICATE), strange.path().join(CA_CERTIFICATE)).unwrap();
     let strange = call(&address, &tls_only_context(&strange), ExpectedPeer::ANYONE).await;
-    assert!(strange.is_err(), "a certificate of another authority is worse than none");
+    assert!(strange.is_err(), "a certificate from another CA is rejected");
     // Local plaintext still works.
     call_over(address.channel(&tls)).await.unwrap();
 
     // A certificate from the same CA but for another host fails host name verification.
     fs::copy(ours.issue(host("192.0.2.1")).path().join(SERVER_KEY), own.path().join(SERVER_KEY)).unwrap();
-    assert!(tls.reload(own.path()).is_err(), "half of a pair changes nothing");
+    assert!(tls.reload(own.path()).is_err(), "a mismatched certificate and key are not loaded");
     call(&address, &tls_only_context(&ours.issue(host("127.0.0.1"))), ExpectedPeer::ANYONE).await.unwrap();
     let replace = |names: Vec<SanType>| {
         let new = ours.issue(names);
@@ -172,7 +172,7 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
     let refused = call(&address, &client, ExpectedPeer::ANYONE).await.unwrap_err();
     assert!(refused.contains("NotValidForName"), "{refused}");
 
-    // A built-in-CA certificate is valid at any address, but only for the member that it names.
+    // A built-in-CA certificate is valid at any address, but only for the process that it names.
     replace(member(1, ProcessRole::Mdm, 2));
     assert_eq!(tls.member().map(|own| (own.role, own.id)), Some((ProcessRole::Mdm, 2)));
     for expected in

@@ -7,7 +7,8 @@
 //! Connections within a host need no TLS: the kernel identifies their owner ([`Peer`]), and they cannot be
 //! overheard.
 //!
-//! [`trust`](super::certificate_verifier) verifies peers. The certificate and the CAs can both be replaced at run time.
+//! [`certificate_verifier`](super::certificate_verifier) verifies peers. The certificate and the CAs can both be
+//! replaced at run time.
 
 use std::{
     fmt,
@@ -101,7 +102,7 @@ pub enum DataPlaneMode {
     Auto,
     /// TLS, with externally issued certificates too.
     Tls,
-    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see the module `integrity`. Peers without that
+    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see `integrity_cipher_suite`. Peers without that
     /// suite get full TLS.
     Integrity,
     /// No TLS. Each request is still signed.

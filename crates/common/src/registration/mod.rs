@@ -281,7 +281,7 @@ mod tests {
         let (outcome, asked) = registering(None, answers).await;
         assert_eq!(outcome.unwrap().reply.id, 7);
         assert_eq!(asked.len(), 3);
-        assert!(asked.iter().all(|request| request.cluster_id.is_empty()), "it has no cluster yet");
+        assert!(asked.iter().all(|request| request.cluster_id.is_empty()), "the component has no cluster id yet");
         let answered = asked.iter().map(|request| request.request.unwrap().sequence).collect::<Vec<_>>();
         assert_eq!(answered.len(), 3);
         assert!(answered.is_sorted_by(|a, b| a < b), "a definite refusal is followed by a new request: {answered:?}");
@@ -293,7 +293,10 @@ mod tests {
         let newer = welcome().map(|reply| RegisterReply { cluster_generation: 9, ..reply });
         let (outcome, asked) = registering(None, vec![old, newer]).await;
         assert_eq!(outcome.unwrap().reply.cluster_generation, 9);
-        assert!(asked.iter().all(|request| request.cluster_generation == 5), "what it has followed so far");
+        assert!(
+            asked.iter().all(|request| request.cluster_generation == 5),
+            "requests carry the newest generation seen"
+        );
     }
 
     #[tokio::test]

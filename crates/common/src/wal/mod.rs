@@ -6,8 +6,8 @@
 //! or loop forever. So each log is truncated at its first invalid write (`scan`) before RocksDB reads it, and
 //! point-in-time recovery continues from there.
 //!
-//! The sync mark ([`SyncMark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a refused
-//! database is left unchanged.
+//! The sync mark ([`SyncMark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a
+//! refused database is left unchanged.
 
 mod scan;
 mod sync_mark;

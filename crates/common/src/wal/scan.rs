@@ -188,7 +188,7 @@ mod tests {
         for (length, at) in [(1, 0), (106, 0), (108, 107), (BLOCK, 107), (good.len() - 1, 107)] {
             assert_eq!(broken(&good[..length]), Some((at, TailDamage::Short)), "{length} bytes of it");
         }
-        assert_eq!(broken(&good[..107]), None, "it is short by whole writes, which only a mark tells");
+        assert_eq!(broken(&good[..107]), None, "only the sync mark detects the loss of whole writes");
         for flipped in [0, 3, 4, 6, 50] {
             let mut bad = good.clone();
             bad[107 + flipped] ^= 1;
@@ -199,7 +199,11 @@ mod tests {
         assert_eq!(follows(record(FULL, &write(5, 50))), None);
         assert_eq!(follows(vec![0; 50]), Some((end, TailDamage::Damaged)), "zeros");
         assert_eq!(follows(record(FULL, &write(1, 50))), Some((end, TailDamage::Damaged)), "an older log's write");
-        assert_eq!(follows(record(LAST, &write(5, 50))), Some((end, TailDamage::Damaged)), "the end of nothing");
+        assert_eq!(
+            follows(record(LAST, &write(5, 50))),
+            Some((end, TailDamage::Damaged)),
+            "a last fragment without a first"
+        );
         for kind in RECYCLED {
             assert_eq!(follows(record(kind, &write(5, 50))), Some((end, TailDamage::Endless)));
         }

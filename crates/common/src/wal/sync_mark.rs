@@ -9,7 +9,8 @@
 //! The mark itself is not synced. It is written after the sync that it describes, so any version that reaches the disk
 //! is true; a stale one just detects less.
 //!
-//! File `synced-up-to`, 16 bytes, within one sector: magic `PFSY`, sequence number (u64), CRC32C of both; little-endian.
+//! File `synced-up-to`, 16 bytes, within one sector: magic `PFSY`, sequence number (u64), CRC32C of both;
+//! little-endian.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -55,7 +56,8 @@ impl SyncMark {
         }
         let path = path_in(database);
         let file = OpenOptions::new().write(true).open(&path).map_err(WalError::io("open", &path))?;
-        // Blocks only briefly: the holder has just closed the database, or is a `claim` that will find it in use.
+        // Blocks only briefly: the holder has just closed the database, or is `lock_database`, which will find it in
+        // use.
         flock(&file, FlockOperation::LockExclusive).map_err(|error| WalError::io("lock", &path)(error.into()))?;
         Ok(Self(file))
     }
@@ -128,6 +130,6 @@ mod tests {
         assert!(SyncMark::open(dir.path(), 7).is_ok() && SyncMark::open(dir.path(), 8).is_ok());
         assert!(matches!(SyncMark::open(dir.path(), 6), Err(WalError::Damaged { .. })));
         fs::remove_file(path_in(dir.path())).unwrap();
-        assert!(SyncMark::open(dir.path(), 6).is_ok(), "a store of before marks were kept");
+        assert!(SyncMark::open(dir.path(), 6).is_ok(), "a database that predates sync marks");
     }
 }

@@ -25,7 +25,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 fn repaired(dir: &Path, found: u64) -> Result<(), WalError> {
     repair(dir, |copy| {
-        assert_eq!(fs::read(copy.join("000004.log")).unwrap().len(), 1, "without what cannot be read");
+        assert_eq!(fs::read(copy.join("000004.log")).unwrap().len(), 1, "the unreadable tail is truncated");
         assert_eq!(fs::read(copy.join("000003.sst")).unwrap(), b"table");
         Ok(found)
     })
@@ -38,7 +38,7 @@ fn a_torn_log_is_truncated_if_nothing_of_it_was_synced() {
     let error = repaired(dir.path(), 6).unwrap_err().to_string();
     assert!(error.contains("000004.log is unreadable at byte 0; acknowledged writes are missing"), "{error}");
     assert!(error.contains("ends at write 6, but 7 writes were synced"), "{error}");
-    assert_eq!(files(dir.path()), before, "it is left as it was");
+    assert_eq!(files(dir.path()), before, "a refused database is unchanged");
     repaired(dir.path(), 7).unwrap();
     assert_eq!(fs::read(dir.path().join("000004.log")).unwrap().len(), 1);
     assert!(!dir.path().with_extension("trial").exists());
@@ -48,17 +48,18 @@ fn a_torn_log_is_truncated_if_nothing_of_it_was_synced() {
 fn without_a_mark_only_a_short_log_is_accepted() {
     let dir = torn_database(None);
     assert!(
-        repair(dir.path(), |_| -> Result<u64, WalError> { unreachable!("there is nothing to compare with") }).is_err()
+        repair(dir.path(), |_| -> Result<u64, WalError> { unreachable!("no trial is run without a sync mark") })
+            .is_err()
     );
     fs::write(dir.path().join("000004.log"), [1; 5]).unwrap();
-    repair(dir.path(), |_| -> Result<u64, WalError> { unreachable!("there is nothing to compare with") }).unwrap();
+    repair(dir.path(), |_| -> Result<u64, WalError> { unreachable!("no trial is run without a sync mark") }).unwrap();
 }
 
 #[test]
 fn a_new_database_is_not_mistaken_for_a_lost_one() {
     let dir = torn_database(Some(7));
     fs::remove_file(dir.path().join("CURRENT")).unwrap();
-    let nothing = |_: &Path| -> Result<u64, WalError> { unreachable!("there is nothing to look at") };
+    let nothing = |_: &Path| -> Result<u64, WalError> { unreachable!("no trial is run for a new database") };
     assert!(repair(dir.path(), nothing).unwrap_err().to_string().ends_with("its files are missing"));
     repair(&dir.path().join("new"), nothing).unwrap();
 }

@@ -6,13 +6,22 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use pflex_common::frame_io::FrameReader;
-use pflex_proto::{codec::Wire, data::{AllocationReply, AllocationRequest, ChangesRequest, CopyRequest, FlushReply, FlushRequest, Hello, HelloReply, OpenSession, ReadReply, ReadRequest, Refusal, SessionOpened, WithToken, WriteReply, WriteRequest, ZerosReply, ZerosRequest}, frame::{FrameKind, encode_frame_with}, auth::io_token};
+use pflex_proto::{
+    auth::io_token,
+    codec::Wire,
+    data::{
+        AllocationReply, AllocationRequest, ChangesRequest, CopyRequest, FlushReply, FlushRequest, Hello, HelloReply,
+        OpenSession, ReadReply, ReadRequest, Refusal, SessionOpened, WithToken, WriteReply, WriteRequest, ZerosReply,
+        ZerosRequest,
+    },
+    frame::{FrameKind, encode_frame_with},
+};
 
 /// Asserts that a message that decodes survives a round trip unchanged.
 fn decodes<T: Wire>(bytes: &[u8]) {
     if let Ok(message) = T::from_bytes(bytes) {
         let sent = message.to_bytes();
-        let again = T::from_bytes(&sent).expect("what was encoded is decoded");
+        let again = T::from_bytes(&sent).expect("an encoded message decodes");
         assert_eq!(again.to_bytes(), sent);
     }
 }
@@ -53,7 +62,7 @@ fuzz_target!(|bytes: &[u8]| {
             }
             let at = stream.len() - 1 - usize::from(kind) % stream.len();
             stream[at] ^= payload;
-            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("the runtime starts");
             runtime.block_on(async {
                 let mut reader = FrameReader::new(&*stream);
                 while let Ok(Some(frame)) = reader.next().await {

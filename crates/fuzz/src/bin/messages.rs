@@ -5,8 +5,11 @@
 use std::str::from_utf8;
 
 use libfuzzer_sys::fuzz_target;
-use pflex_common::{certificate::Member, map::ClusterMap, net::Endpoint};
-use pflex_proto::{auth::{bearer::Bearer, join_token::JoinToken}, pb};
+use pflex_common::{certificate::ProcessIdentity, map::ClusterMap, net::Endpoint};
+use pflex_proto::{
+    auth::{bearer::Bearer, join_token::JoinToken},
+    pb,
+};
 use prost::Message as _;
 use rustls_pki_types::CertificateDer;
 
@@ -21,7 +24,7 @@ fuzz_target!(|bytes: &[u8]| {
                 drop(map.apply(update));
             }
         }
-        2 => drop(Member::of(&CertificateDer::from(rest))),
+        2 => drop(ProcessIdentity::from_certificate(&CertificateDer::from(rest))),
         _ => {
             let Ok(text) = from_utf8(rest) else { return };
             if let Ok(token) = text.parse::<JoinToken>() {

@@ -24,7 +24,7 @@ fuzz_target!(|bytes: &[u8]| {
         read_only: first & 1 != 0,
         minimum_block: 1,
     };
-    let tls = [Tls::No, Tls::Forced, Tls::Begun][usize::from(first >> 1) % 3];
+    let tls = [Tls::Disabled, Tls::Forced, Tls::Started][usize::from(first >> 1) % 3];
     let (mut input, mut output) = (BytesMut::from(rest), BytesMut::new());
     let mut handshake = Handshake::begin(tls, &mut output);
     loop {
@@ -32,18 +32,19 @@ fuzz_target!(|bytes: &[u8]| {
         match event {
             Event::NeedInput | Event::Close | Event::StartTls => return,
             Event::List => {
-                handshake.listed(&[ExportSummary { name: "demo".into(), description: String::new() }], &mut output);
-                handshake.list_ends(&mut output);
+                let exports = [ExportSummary { name: "demo".into(), description: String::new() }];
+                handshake.reply_list(&exports, &mut output);
+                handshake.finish_list(&mut output);
             }
             Event::Meta(request) => {
                 let unknown = OpenError::Unknown { name: request.name.clone() };
                 let is_known = ["demo", ""].contains(&&*request.name);
-                handshake.found(&request, is_known.then_some(&export).ok_or(&unknown), &mut output);
+                handshake.reply_meta(&request, is_known.then_some(&export).ok_or(&unknown), &mut output);
             }
             Event::Open(request) => {
                 let unknown = OpenError::Unknown { name: request.name.clone() };
                 let is_known = ["demo", ""].contains(&&*request.name);
-                let opened = handshake.opened(&request, is_known.then_some(&export).ok_or(&unknown), &mut output);
+                let opened = handshake.reply_open(&request, is_known.then_some(&export).ok_or(&unknown), &mut output);
                 if opened.is_err() {
                     return;
                 }
@@ -57,8 +58,8 @@ fuzz_target!(|bytes: &[u8]| {
         let before = input.len();
         let range = match parse(&mut input, &export, handshake.agreed()) {
             Err(_) => return,
-            Ok(Parsed::Need(more)) => {
-                assert!(more > before, "it asks for what it has");
+            Ok(Parsed::Incomplete(more)) => {
+                assert!(more > before, "the parser asks for bytes that it already has");
                 return;
             }
             Ok(Parsed::Request(request)) => match request.command {
@@ -67,7 +68,7 @@ fuzz_target!(|bytes: &[u8]| {
             },
             Ok(_) => None,
         };
-        assert!(input.len() < before, "each request takes something off the input");
+        assert!(input.len() < before, "each request consumes input");
         assert!(range.is_none_or(|range| range.length.0 > 0 && range.end().0 <= SIZE), "beyond the export");
     }
 });

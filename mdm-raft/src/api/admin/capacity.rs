@@ -1,5 +1,5 @@
-//! Connects the model of capacity (`state::capacity`) to requests: the space of volumes in lists, and the leader's check that the
-//! data fits before it proposes an operation.
+//! Connects the model of capacity (`state::capacity`) to requests: the space of volumes in lists, and the leader's
+//! check that the data fits before it proposes an operation.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ const HEARTBEAT_WAIT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
 
 impl Api {
-    /// What the devices have reported. Nothing unless this member leads: a former leader's figures are out of date.
+    /// What the devices have reported. Empty unless this member is the leader: a former leader's figures are out of
+    /// date.
     pub(crate) fn device_facts(&self) -> DeviceReports {
         if self.group().leader().get().is_leader { self.liveness().device_facts() } else { DeviceReports::default() }
     }
@@ -45,7 +46,7 @@ impl Api {
             let is_measured = |state: &State| {
                 state.pools_affected(operation).iter().all(|pool| state.pool_space(pool, &facts).is_measured)
             };
-            // A device that stays silent is about to be declared lost; the others stand for it.
+            // A device that never reports is about to be declared down, so the wait is bounded.
             if self.read(false, is_measured).await?.1 || Instant::now() >= deadline {
                 break facts;
             }

@@ -14,8 +14,8 @@ use crate::api::Api;
 const REVOCATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 impl Api {
-    /// Waits up to `REVOCATION_TIMEOUT` for every SDS that may serve the volume to apply `revision`. Returns the names of those that
-    /// have not.
+    /// Waits up to `REVOCATION_TIMEOUT` for every SDS that may serve the volume to apply `revision`. Returns the names
+    /// of those that have not.
     pub(super) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
         // Servers receive only revisions that change the map, and a repeated command changes nothing.
         let revision = revision.min(self.group().map_revision());

@@ -93,11 +93,15 @@ mod tests {
         assert_eq!(waits, [0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
         now += Duration::from_secs(59);
         assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::from_secs(1));
-        assert_eq!(throttle.remaining_delay("bob", HERE, now), Duration::from_secs(1), "it is the address that waits");
+        assert_eq!(
+            throttle.remaining_delay("bob", HERE, now),
+            Duration::from_secs(1),
+            "the delay applies to the address"
+        );
         assert_eq!(
             throttle.remaining_delay("alice", None, now),
             Duration::ZERO,
-            "the person is not shut out elsewhere"
+            "the user is not locked out at other addresses"
         );
         throttle.record_success("alice", HERE);
         assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::ZERO);

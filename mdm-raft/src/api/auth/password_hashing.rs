@@ -83,7 +83,7 @@ mod tests {
         for wrong in ["", "correct hors", "correct horse "] {
             assert!(!verify(wrong.into(), Some(stored.clone())).await.unwrap(), "{wrong:?}");
         }
-        assert!(!verify(String::new(), None).await.unwrap(), "nobody has the empty password");
+        assert!(!verify(String::new(), None).await.unwrap(), "an unknown user never matches");
         assert!(!verify("x".into(), Some("garbage".into())).await.unwrap());
         assert_eq!(
             hash("short".into(), [7; 16], &Settings::default()).await.unwrap_err().code(),

@@ -1,4 +1,4 @@
-//! Tests of authentication by certificate and token, at the gate and in the services behind it.
+//! Tests of authentication by certificate and token, in the middleware and in the services behind it.
 
 use pflex_common::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
@@ -217,11 +217,11 @@ async fn certificates_without_a_token_need_open_access_and_a_running_migration()
     for wished in [false, true] {
         assert_eq!(follows("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "access is closed");
         if !wished {
-            assert!(wishes().await.processes[0].silent, "nobody listens to who may not follow");
+            assert!(wishes().await.processes[0].silent, "polls are ignored while access is closed");
         }
     }
     cluster.apply(Body::CloseAccess(proto::CloseAccess { open: true })).await;
-    assert_eq!(follows("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "nobody wishes it");
+    assert_eq!(follows("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "no migration is requested");
     assert!(!wishes().await.processes[0].silent);
     let (encryption, given) = follows("mdm1", public_key()).await.unwrap();
     let chain = given.unwrap().chain;
@@ -284,7 +284,7 @@ async fn login_throttle_holds_against_concurrent_attempts_and_claimed_addresses(
     let answers = futures::future::join_all(guesses).await;
     let put_off =
         answers.into_iter().filter_map(Result::err).filter(|refusal| refusal.message().contains("too many wrong"));
-    assert_ne!(put_off.count(), 0, "all {GUESSES} guesses were judged");
+    assert_ne!(put_off.count(), 0, "none of the {GUESSES} attempts was throttled");
     let names_addresses =
         [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mgmt].map(|part| cluster.peer(part, 1).may_be_a_console());
     assert_eq!(names_addresses, [false, false, true]);

@@ -97,9 +97,9 @@ impl Discovery for Api {
     }
 
     async fn topology(&self, request: Request<TopologyRequest>) -> Result<Response<TopologyReply>, Status> {
-        let heard = self.soft_state();
+        let soft_state = self.soft_state();
         let (revision, components) =
-            self.read(request.into_inner().stale, |state| convert::components(state, &heard)).await?;
+            self.read(request.into_inner().stale, |state| convert::components(state, &soft_state)).await?;
         Ok(Response::new(TopologyReply {
             cluster_id: self.cluster().as_bytes().to_vec(),
             revision: revision.get(),

@@ -1,10 +1,11 @@
 //! Log filters: this member's own, those of other processes, and the events about their changes.
 //!
-//! Only MDMs know users and roles, so a member checks the caller's role and forwards the request under its own identity.
+//! Only MDMs know users and roles, so a member checks the caller's role and forwards the request under its own
+//! identity.
 //!
-//! A change is stored as an entry of `NoteRefusals` with a fixed prefix, and gets its own kind when events are listed. A new Raft
-//! command would be refused during a rolling upgrade and would prevent a downgrade afterwards, and these are the very times at
-//! which operators turn on debug logs.
+//! A change is stored as an entry of `NoteRefusals` with a fixed prefix, and gets its own kind when events are listed.
+//! A new Raft command would be refused during a rolling upgrade and would prevent a downgrade afterwards, and these are
+//! the very times at which operators turn on debug logs.
 
 use std::time::Duration;
 

@@ -89,8 +89,8 @@ impl Ring {
         }
     }
 
-    /// Returns updates after `revision`, up to `max_bytes` bytes but at least one if any exists. Returns `None` if some were
-    /// evicted.
+    /// Returns updates after `revision`, up to `max_bytes` bytes but at least one if any exists. Returns `None` if some
+    /// were evicted.
     fn after(&self, revision: Revision, max_bytes: usize) -> Option<Vec<Encoded>> {
         if revision < self.complete_after {
             return None;
@@ -312,7 +312,7 @@ mod tests {
         let bundle: Vec<u8> =
             feed.after(Revision(10), ANY).unwrap().iter().flat_map(|update| update.bytes.clone()).collect();
         let WatchReply { event, updates, reached } = WatchReply::decode(bundle.as_slice()).unwrap();
-        assert_eq!(reached, Some(HistoryPoint { revision: 16, leadership: 7 }), "the last word counts");
+        assert_eq!(reached, Some(HistoryPoint { revision: 16, leadership: 7 }), "the last history point wins");
         assert_eq!(updates.iter().map(|update| update.revision).collect::<Vec<_>>(), [12, 15, 16]);
         assert_eq!(event, None);
     }
@@ -326,6 +326,6 @@ mod tests {
         assert!(ring.bytes <= RING_BYTES, "{}", ring.bytes);
         assert_eq!((ring.updates.len(), ring.complete_after), (4, Revision(6)));
         ring.push(Encoded { revision: Revision(11), bytes: vec![0; 2 * RING_BYTES].into() });
-        assert_eq!(ring.updates.len(), 1, "the newest is always there");
+        assert_eq!(ring.updates.len(), 1, "the newest update is always kept");
     }
 }

@@ -23,9 +23,9 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// A client that reads nothing for this long while replies are pending is disconnected. Its host may still answer
 /// pings.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum interval between batches of updates to one watcher, plus `BATCH_INTERVAL_PER_WATCHER` per watcher of this MDM. This
-/// caps an MDM at about 4,000 messages per second for any number of watchers. The first change after a quiet period is
-/// sent at once.
+/// The minimum interval between batches of updates to one watcher, plus `BATCH_INTERVAL_PER_WATCHER` per watcher of
+/// this MDM. This caps an MDM at about 4,000 messages per second for any number of watchers. The first change after a
+/// quiet period is sent at once.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const BATCH_INTERVAL_PER_WATCHER: Duration = Duration::from_micros(250);
 /// The size limit of a batch, well below the 4 MiB default limit of gRPC clients. A single update may exceed it.
@@ -170,13 +170,13 @@ impl Watcher {
 }
 
 /// Awaits `turn`, calling `tell` at intervals of `every` in the meantime.
-async fn wait_with_progress<T, Told>(
+async fn wait_with_progress<T, Sent>(
     every: Duration,
     turn: impl Future<Output = T>,
-    mut tell: impl FnMut() -> Told,
+    mut tell: impl FnMut() -> Sent,
 ) -> Result<T, End>
 where
-    Told: Future<Output = Result<(), End>>,
+    Sent: Future<Output = Result<(), End>>,
 {
     let mut turn = std::pin::pin!(turn);
     loop {
@@ -206,6 +206,6 @@ mod tests {
         };
         assert!(matches!(wait_with_progress(every, turn, tell).await, Ok(Ok("turn"))));
         let gone = wait_with_progress(every, std::future::pending::<()>(), || std::future::ready(Err(None))).await;
-        assert!(matches!(gone, Err(None)), "nobody waits any more");
+        assert!(matches!(gone, Err(None)), "the client has disconnected");
     }
 }

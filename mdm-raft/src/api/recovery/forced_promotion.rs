@@ -1,9 +1,9 @@
 //! Decides when a forced promotion is safe (S12): once no token issued before the freeze is usable.
 //!
-//! No token is issued for the pool after the freeze. Every older token is unusable [`TOKEN_EXPIRY_WAIT`] of real time later on
-//! each SDS, even one without contact to an MDM; the proof is in the SDS's `admission::freshness`. This MDM measures on
-//! its monotonic clock from when it first saw the freeze in its state, so it may wait too long but never too briefly. A
-//! new leader may restart the wait.
+//! No token is issued for the pool after the freeze. Every older token is unusable [`TOKEN_EXPIRY_WAIT`] of real time
+//! later on each SDS, even one without contact to an MDM; the proof is in the SDS's `admission::token_freshness`. This
+//! MDM measures on its monotonic clock from when it first saw the freeze in its state, so it may wait too long but
+//! never too briefly. A new leader may restart the wait.
 
 use std::{
     collections::BTreeMap,
@@ -73,7 +73,7 @@ mod tests {
         assert_eq!(
             safety_reason(Duration::from_secs(60), false),
             Err(Duration::from_secs(10)),
-            "a token's life is not enough"
+            "one token lifetime is not enough"
         );
         assert!(safety_reason(TOKEN_EXPIRY_WAIT, false).is_ok());
     }

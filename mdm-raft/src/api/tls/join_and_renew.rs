@@ -61,7 +61,7 @@ impl Joining for Api {
         // Pin a CA in the chain that the MDMs present, which may be older than the signing CA.
         let shown = self.group().tls().issuer_fingerprints();
         let ca_fingerprint = self.read_local(|state| {
-            let mut known = state.trusted_cas().filter_map(|ca_fingerprint| fingerprint(&ca_fingerprint.certificate));
+            let mut known = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
             known
                 .find(|known| shown.contains(known))
                 .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
@@ -260,7 +260,7 @@ impl Joining for Api {
     ) -> Result<Response<pb::RotateAuthorityReply>, Status> {
         let newest = self.read_local(|state| state.trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
-        // After a restore there is none that could vouch for it.
+        // After a restore there is no CA key that could cross-sign the new CA.
         let signer = match self.signer() {
             Ok(signer) => signer.successor(self.cluster(), generation),
             Err(_) => Signer::self_signed(self.cluster(), generation),

@@ -266,7 +266,7 @@ mod tests {
                 secured += usize::from(cluster.stages == [Some(TlsMode::Require); PROCESSES]);
             }
         }
-        assert!(secured > 0 || pflex_proto::testing::seed_from_env().is_some(), "nobody ever arrived");
+        assert!(secured > 0 || pflex_proto::testing::seed_from_env().is_some(), "no migration ever completed");
     }
 
     #[test]
@@ -292,12 +292,16 @@ mod tests {
         assert_eq!(
             migration.report_stage(process(0), None, false, &leader, now),
             None,
-            "the other one has not said anything"
+            "the other process has not reported yet"
         );
         migration.report_stage(process(1), None, false, &leader, now);
         migration.request(Direction::On, all.iter(), now);
         assert_eq!(migration.report_stage(process(0), None, false, &leader, now), accept);
-        assert_eq!(migration.report_stage(process(1), None, true, &leader, now), None, "its configuration says so");
+        assert_eq!(
+            migration.report_stage(process(1), None, true, &leader, now),
+            None,
+            "the stage is pinned by configuration"
+        );
         migration.request(Direction::On, all.iter(), now);
         assert_eq!(migration.report_stage(process(0), accept, false, &leader, now), accept);
         assert!(
@@ -305,7 +309,7 @@ mod tests {
                 && migration.latest_report(&process(1), later).is_none()
         );
         assert_eq!(migration.in_term(7).report_stage(process(0), accept, false, &leader, now), accept);
-        assert!(migration.latest_report(&process(1), now).is_none(), "what another leader was told is worth nothing");
+        assert!(migration.latest_report(&process(1), now).is_none(), "a new term discards earlier reports");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The service `VolumeKeys`, and the finding for a client that cannot open an encrypted volume. Both rest on the clients' health
-//! reports, because only clients can tell which key wrapped a volume's key.
+//! The service `VolumeKeys`, and the finding for a client that cannot open an encrypted volume. Both rest on the
+//! clients' health reports, because only clients can tell which key wrapped a volume's key.
 
 use pflex_common::volume_key::MAX_KEYS;
 use pflex_proto::{
@@ -17,9 +17,9 @@ use crate::{
 
 /// The kind of finding for a client that lacks a key.
 pub(crate) const FINDING: &str = "volume key";
-/// Volume ids that are kept of one report.
+/// The maximum number of volume ids kept per report.
 const MAX_LOCKED: usize = 64;
-/// Characters of its cause that are kept: it may contain a path.
+/// The reported cause is truncated to this many characters; it may contain a path.
 const MAX_WHY_CHARS: usize = 512;
 
 #[tonic::async_trait]
@@ -57,7 +57,7 @@ impl Api {
     }
 }
 
-/// A client's report, cut to the size that the leader keeps.
+/// Truncates a client's report to the size that the leader keeps.
 pub(crate) fn bounded(mut report: pb::VolumeKeyReport) -> pb::VolumeKeyReport {
     report.fingerprints = report.fingerprints.into_iter().take(MAX_KEYS).collect();
     report.locked_volume_ids = report.locked_volume_ids.into_iter().take(MAX_LOCKED).collect();

@@ -260,9 +260,8 @@ impl Tracker {
 
     /// Returns the recently reported resync progress of each device that has any.
     pub(super) fn resync(&self, now: Instant) -> BTreeMap<DeviceId, Resync> {
-        let heartbeat = self.recent_entries(now);
-        let devices =
-            heartbeat.flat_map(|entry| &entry.devices).filter(|(_, device)| device.resync != Resync::default());
+        let entries = self.recent_entries(now);
+        let devices = entries.flat_map(|entry| &entry.devices).filter(|(_, device)| device.resync != Resync::default());
         devices.map(|(id, device)| (*id, device.resync)).collect()
     }
 
@@ -281,21 +280,21 @@ impl Tracker {
 
     /// Returns the recently reported fault counters and scrub progress of each device.
     pub(super) fn faults(&self, now: Instant) -> BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)> {
-        let heartbeat = self.recent_entries(now);
-        let devices = heartbeat.flat_map(|entry| &entry.devices);
+        let entries = self.recent_entries(now);
+        let devices = entries.flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, (device.faults, device.scrub))).collect()
     }
 
     /// Returns the recently reported free space of each device.
     pub(super) fn free_space(&self, now: Instant) -> BTreeMap<DeviceId, DeviceSpace> {
-        let heartbeat = self.recent_entries(now);
-        heartbeat.flat_map(|entry| &entry.devices).filter_map(|(id, device)| Some((*id, device.space?))).collect()
+        let entries = self.recent_entries(now);
+        entries.flat_map(|entry| &entry.devices).filter_map(|(id, device)| Some((*id, device.space?))).collect()
     }
 
     /// Returns the replicas that primaries recently failed to resync because the target device is full.
     pub(super) fn no_space(&self, now: Instant) -> NoSpaceReplicas {
-        let heartbeat = self.recent_entries(now);
-        heartbeat.flat_map(|entry| entry.devices.values()).flat_map(|device| device.no_space.iter().copied()).collect()
+        let entries = self.recent_entries(now);
+        entries.flat_map(|entry| entry.devices.values()).flat_map(|device| device.no_space.iter().copied()).collect()
     }
 
     /// Returns the map revision that an SDS process has applied, if it has sent a heartbeat.

@@ -1,4 +1,4 @@
-//! Conversations with the tracker: who is found lost, when, and who is not.
+//! Tests of the failure detector: which servers and devices are declared down, and when.
 
 use pflex_proto::ids::{ByteCount, ProcessId};
 
@@ -33,13 +33,13 @@ fn the_resync_rate_comes_from_heartbeats_and_expires_with_them() {
         tracker.record_heartbeat(at(s), ONE, &heard);
         tracker.resync(at(s)).get(&DeviceId(1)).map(|resync| (resync.left_bytes, resync.bytes_per_second))
     };
-    assert_eq!(beat(0, 0, 5_000), None, "what it sent to others before is not of now");
+    assert_eq!(beat(0, 0, 5_000), None, "bytes sent earlier are not a rate");
     assert_eq!(beat(1, 9_000, 5_000), Some((9_000, 0)));
     assert_eq!(beat(2, 8_000, 6_000), Some((8_000, 1_000)));
-    assert_eq!(beat(3, 6_000, 8_000), Some((6_000, 1_300)), "the newest counts, and not alone");
+    assert_eq!(beat(3, 6_000, 8_000), Some((6_000, 1_300)), "the rate is a moving average");
     assert_eq!(beat(4, 0, 8_000), None, "all is sent");
     beat(5, 6_000, 9_000);
-    assert!(tracker.resync(at(60)).is_empty(), "old news are none");
+    assert!(tracker.resync(at(60)).is_empty(), "old statistics expire");
 }
 
 fn parsed_heartbeat(completed_ios: u64, waiting: bool) -> ParsedHeartbeat {
@@ -78,7 +78,11 @@ fn a_heartbeat_in_flight_does_not_undo_an_announced_shutdown() {
     assert_eq!(tracker.scan(start, &registered_sds(false), &thresholds, false).verdicts, []);
     tracker.record_heartbeat(start, ONE, &ParsedHeartbeat { process: process(2), ..parsed_heartbeat(0, false) });
     let restarted = vec![RegisteredSds { process: process(2), ..registered_sds(false).remove(0) }];
-    assert_eq!(tracker.scan(start, &restarted, &thresholds, false).verdicts.len(), 1, "its next process is heard");
+    assert_eq!(
+        tracker.scan(start, &restarted, &thresholds, false).verdicts.len(),
+        1,
+        "heartbeats of the next process count"
+    );
 }
 
 #[test]
@@ -94,11 +98,11 @@ fn death_after_a_shutdown_is_proven_when_pgs_wait_for_unflushed_writes() {
             tracker.record_heartbeat(at(now), ONE, &parsed_heartbeat(0, false));
             tracker.record_shutdown(at(now), SdsId(1), process(1));
         } else {
-            // Twenty times a second, or the leader would take itself for asleep.
+            // Scan twenty times a second, or the tracker would assume that the leader was paused.
             while tracker.to_probe().is_empty() {
                 assert_eq!(tracker.scan(at(now), &awaited, &thresholds, false).verdicts, []);
                 now += 50;
-                assert!(now < 10_000, "it is never asked");
+                assert!(now < 10_000, "the server is never probed");
             }
         }
         assert_eq!(tracker.to_probe(), [(SdsId(1), process(1))]);
@@ -107,7 +111,7 @@ fn death_after_a_shutdown_is_proven_when_pgs_wait_for_unflushed_writes() {
         assert_eq!(
             tracker.scan(at(now), &registered_sds(false), &thresholds, false).verdicts,
             [],
-            "nobody waits for it"
+            "no PG waits for the server"
         );
         let verdicts = tracker.scan(at(now), &awaited, &thresholds, false).verdicts;
         assert!(matches!(verdicts[..], [LivenessVerdict::Down { proven: true, .. }]), "{verdicts:?}");
@@ -125,7 +129,7 @@ fn free_space_comes_from_the_last_heartbeat() {
         tracker.record_heartbeat(start, ONE, &heard);
         assert_eq!(tracker.free_space(start), BTreeMap::from([(DeviceId(1), room(free))]));
     }
-    assert!(tracker.free_space(start + Duration::from_secs(60)).is_empty(), "old news are none");
+    assert!(tracker.free_space(start + Duration::from_secs(60)).is_empty(), "old statistics expire");
 }
 
 #[test]
@@ -155,22 +159,22 @@ fn a_process_is_alive_while_it_sends_heartbeats_and_its_exit_is_seen_at_once() {
     let lives = |tracker: &Tracker, ms, n| tracker.process_status(at(ms), SdsId(1), process(n), silence);
     assert_eq!(lives(&tracker, 0, 1), ProcessStatus::Unknown);
     tracker.scan(at(0), &registered_sds(true), &Thresholds::from_settings(&Settings::default()), true);
-    assert_eq!(lives(&tracker, 2_900, 1), ProcessStatus::Unknown, "a new leader has heard nobody");
+    assert_eq!(lives(&tracker, 2_900, 1), ProcessStatus::Unknown, "a new leader has no heartbeats yet");
     assert_eq!(lives(&tracker, 3_000, 1), ProcessStatus::Dead);
     tracker.record_heartbeat(at(4_000), ONE, &parsed_heartbeat(0, false));
     assert_eq!(lives(&tracker, 4_500, 1), ProcessStatus::Alive(Duration::from_millis(500)));
-    assert_eq!(lives(&tracker, 4_500, 2), ProcessStatus::Unknown, "another process of it");
+    assert_eq!(lives(&tracker, 4_500, 2), ProcessStatus::Unknown, "a different process of the same server");
     assert_eq!(lives(&tracker, 7_000, 1), ProcessStatus::Dead, "a host without power breaks no stream");
     tracker.stream_ended(at(4_600), SdsId(1), ONE);
     assert_eq!(lives(&tracker, 4_600, 1), ProcessStatus::Dead, "a restart need not wait");
 }
 
-/// As by default.
+/// Scans with the default thresholds.
 fn verdicts(tracker: &mut Tracker, now: Instant, known: &[RegisteredSds]) -> Vec<LivenessVerdict> {
     verdicts_by(&Thresholds::from_settings(&Settings::default()), tracker, now, known)
 }
 
-/// Two others are heard all the time: one that is silent is not too many.
+/// Scans with two more healthy servers, so that one failure does not trip the mass-failure guard.
 fn verdicts_by(
     thresholds: &Thresholds,
     tracker: &mut Tracker,
@@ -194,7 +198,7 @@ fn without_devices(sds: SdsId) -> RegisteredSds {
     RegisteredSds { sds, devices: Vec::new(), ..registered_sds(true).remove(0) }
 }
 
-/// Three, of which some beat; what is found each 100 ms.
+/// Three servers, scanned every 100 ms.
 struct ThreeServers {
     tracker: Tracker,
     start: Instant,
@@ -207,7 +211,8 @@ impl ThreeServers {
         Self { tracker: Tracker::default(), start: Instant::now(), ms: 0, second_look: is_confirming }
     }
 
-    /// For so long only these are heard. Who was found lost, and when another leader was asked for.
+    /// Runs for `ms` with heartbeats only from `who`. Returns the servers declared down, and the times at which a
+    /// leadership transfer was requested.
     fn run_with_heartbeats_from(&mut self, who: &[u32], ms: u64) -> (BTreeSet<u32>, Vec<u64>) {
         let known = [1, 2, 3].map(|n| without_devices(SdsId(n)));
         let thresholds = Thresholds::from_settings(&Settings::default());
@@ -238,24 +243,28 @@ fn each_mass_failure_trips_the_guard_again() {
     let mut three = ThreeServers::new(false);
     three.run_with_heartbeats_from(&[1, 2, 3], 5_000);
     let (lost, first) = three.run_with_heartbeats_from(&[1], 5_000);
-    assert_eq!((lost.len(), first.len()), (0, 1), "it asks once for another leader");
+    assert_eq!((lost.len(), first.len()), (0, 1), "one leadership transfer is requested");
     three.run_with_heartbeats_from(&[1, 2, 3], 1_000);
     let (lost, second) = three.run_with_heartbeats_from(&[1], 5_000);
     assert_eq!((lost.len(), second.len()), (0, 1), "this is another fault");
     let (lost, more) = three.run_with_heartbeats_from(&[1], 2_000);
-    assert_eq!((lost, more.len()), ([2, 3].into(), 0), "nobody else can lead, and they stay silent");
+    assert_eq!((lost, more.len()), ([2, 3].into(), 0), "the transfer failed and heartbeats did not resume");
 }
 
 #[test]
 fn a_successor_confirms_a_held_mass_failure_and_holds_the_next() {
     assert_eq!(ThreeServers::new(true).run_with_heartbeats_from(&[1], 4_000), ([2, 3].into(), vec![]));
     let mut three = ThreeServers::new(true);
-    assert_eq!(three.run_with_heartbeats_from(&[1, 2, 3], 1_000), ([].into(), vec![]), "it hears better");
+    assert_eq!(
+        three.run_with_heartbeats_from(&[1, 2, 3], 1_000),
+        ([].into(), vec![]),
+        "the new leader receives all heartbeats"
+    );
     let (lost, doubts) = three.run_with_heartbeats_from(&[1], 5_000);
     assert_eq!((lost.len(), doubts.len()), (0, 1));
 }
 
-/// Ticks each 100 ms from 0 until a verdict comes, at most `until`; beats come when `beat` says so.
+/// Scans every 100 ms until the first verdict, at most until `until`. Calls `beat` before each scan.
 fn first_verdict(
     tracker: &mut Tracker,
     start: Instant,
@@ -296,10 +305,10 @@ fn a_refused_connection_after_a_broken_stream_marks_a_server_down_early() {
         0 => tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false)),
         100 => {
             tracker.record_connection_refused(SdsId(1), process(1));
-            assert!(tracker.to_probe().is_empty(), "a stream that stands is not probed");
+            assert!(tracker.to_probe().is_empty(), "a server with an open stream is not probed");
             tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE);
             assert_eq!(tracker.to_probe(), [(SdsId(1), process(1))]);
-            // At once; what it proves is believed a little later.
+            // The refusal comes at once, but counts as proof only after a delay.
             tracker.record_connection_refused(SdsId(1), process(1));
         }
         _ => {}
@@ -326,7 +335,7 @@ fn a_broken_stream_alone_proves_nothing() {
     let found = first_verdict(&mut Tracker::default(), start, 5_000, &registered_sds(true), |tracker, ms| match ms {
         0 => tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false)),
         100 => tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE),
-        // Back on another stream; the end of the old one, told late, is no news.
+        // The server reconnects; the late end of its old stream is ignored.
         500 => tracker.record_heartbeat(start + Duration::from_millis(ms), StreamId(2), &parsed_heartbeat(0, false)),
         600 => tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE),
         _ => {}
@@ -347,7 +356,7 @@ fn a_paused_leader_declares_no_server_down() {
 fn a_down_server_returns_when_heartbeats_resume() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    assert!(verdicts(&mut tracker, start, &registered_sds(false)).is_empty(), "unheard it stays lost");
+    assert!(verdicts(&mut tracker, start, &registered_sds(false)).is_empty(), "without a heartbeat it stays down");
     tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
     let devices = vec![(DeviceId(1), Incarnation(1))];
     let returned = LivenessVerdict::Returned { sds: SdsId(1), process: process(1), devices };
@@ -381,7 +390,7 @@ fn a_new_process_starts_afresh() {
     restarted[0].process = process(2);
     assert!(verdicts(&mut tracker, start + Duration::from_millis(900), &restarted).is_empty());
     assert_eq!(tracker.applied(SdsId(1), process(1)), None);
-    assert_eq!(tracker.applied(SdsId(1), process(2)), None, "nothing is confirmed before it is heard");
+    assert_eq!(tracker.applied(SdsId(1), process(2)), None, "nothing is confirmed before a heartbeat");
 }
 
 #[test]
@@ -402,7 +411,7 @@ fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
     let mut tracker = Tracker::default();
     for ms in (0..=12_000_u64).step_by(50) {
         let now = start + Duration::from_millis(ms);
-        // Beats 400 ms apart in phase; 2 and 3 stop at the same time.
+        // Heartbeats are staggered by 400 ms; 2 and 3 stop at the same time.
         for n in 1..=3_u32 {
             if (ms + 400 * u64::from(n)).is_multiple_of(1_000) && (n == 1 || ms <= 5_000) {
                 let heard = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
@@ -441,7 +450,7 @@ fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
         tracker.record_heartbeat(start, StreamId(n.into()), &heard);
     }
     let mut at = |now| {
-        // Ticks come often, or the leader slept.
+        // Pretend that the last scan was just now, or the leader would count as paused.
         tracker.last_tick = Some(now);
         tracker.scan(now, &known, &thresholds, false)
     };
@@ -456,7 +465,7 @@ fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
     }
     tracker.last_tick = Some(late);
     let findings = tracker.scan(late, &known, &thresholds, false);
-    assert_eq!((findings.held, findings.verdicts.len()), (None, 3), "dead is dead, however many");
+    assert_eq!((findings.held, findings.verdicts.len()), (None, 3), "proof of death bypasses the guard");
 }
 
 #[test]

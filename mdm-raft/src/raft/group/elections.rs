@@ -67,7 +67,7 @@ impl Elections {
             removed = removed_at.is_some();
             let waits = self.must_wait().await;
             self.raft.runtime_config().elect(!removed && !waits);
-            // Only `waits` ends the rollback check, so poll until it has.
+            // Only `must_wait` ends the rollback check, so poll until it has.
             let look = async {
                 match self.rollback_check.is_over() {
                     true => std::future::pending().await,

@@ -202,7 +202,8 @@ impl Group {
     }
 
     /// Whether the rollback check after startup is still running (`network::rollback_check`). While it is, pass
-    /// callers' revisions to [`hear`](Self::hear), which reveals whether this member's files are stale.
+    /// callers' revisions to [`record_seen_revision`](Self::record_seen_revision), which reveals whether this member's
+    /// files are stale.
     pub fn is_checking_rollback(&self) -> bool {
         !self.0.rollback_check.is_over()
     }

@@ -1,4 +1,5 @@
-//! Linearizable reads by ReadIndex: a quorum confirms that this member leads, then the state catches up, then it is read.
+//! Linearizable reads by ReadIndex: a quorum confirms that this member leads, then the state catches up, then it is
+//! read.
 //!
 //! openraft coalesces reads: those that arrive while a heartbeat round is in flight share the next round.
 

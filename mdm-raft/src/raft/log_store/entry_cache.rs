@@ -126,7 +126,7 @@ mod tests {
         let mut recent = filled(5..10);
         recent.truncate_after(Some(7));
         recent.push(Entry { log_id: log_id(2, 8), ..entry(1, 8) });
-        assert_eq!(recent.read(8, 9, usize::MAX).unwrap()[0].log_id, log_id(2, 8), "not the one that was cut");
+        assert_eq!(recent.read(8, 9, usize::MAX).unwrap()[0].log_id, log_id(2, 8), "not the truncated entry");
         recent.purge(6);
         assert_eq!((recent.read(6, 9, usize::MAX), indexes(recent.read(7, 9, usize::MAX))), (None, Some(vec![7, 8])));
         recent.push(entry(3, 20));

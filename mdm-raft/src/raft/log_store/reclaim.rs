@@ -130,9 +130,9 @@ mod tests {
         reclaimer.purged_with(20, |_| unreachable!("one round at a time"));
         reclaimer.purged_with(30, |_| unreachable!("one round at a time"));
         finish.send(()).unwrap();
-        assert_eq!(began.recv(), Ok(30), "the newest cut of the two");
+        assert_eq!(began.recv(), Ok(30), "the later of the two purges");
         finish.send(()).unwrap();
         drop(reclaimer);
-        assert!(began.recv().is_err(), "nothing more was wanted");
+        assert!(began.recv().is_err(), "no further round was requested");
     }
 }

@@ -369,7 +369,7 @@ mod tests {
         // Stay idle for longer than the request deadline.
         assert!(tokio::time::timeout(crate::raft::network::APPEND_DEADLINE * 2, answers.next()).await.is_err());
         drop(answers);
-        assert!(let_go.await.is_err(), "the log is let go of, though the peer would take more");
+        assert!(let_go.await.is_err(), "the log stream is dropped with the responses");
     }
 
     #[tokio::test]
@@ -446,6 +446,6 @@ mod tests {
             appending(1)
         }));
         assert!(matches!(peer.stream_append(input, option()).await, Err(RPCError::Unreachable(_))));
-        assert!(was_taken.await.is_ok(), "it was tried at once");
+        assert!(was_taken.await.is_ok(), "the connection was tried before the input was polled");
     }
 }

@@ -146,20 +146,20 @@ mod tests {
         assert!(check.is_collecting(start, 3));
         check.record_seen_index("sds s1", 5);
         check.record_seen_index("sds s1", 5);
-        assert!(check.is_collecting(start, 3), "the same one again says nothing new");
+        assert!(check.is_collecting(start, 3), "a repeated caller counts once");
         assert!(!check.is_collecting(start + REPORT_WAIT, 3));
         check.record_seen_index("sds s2", 7);
         assert!(!check.is_collecting(start, 3));
         let check = RollbackCheck::new(start);
-        assert!(check.is_collecting(start, 0), "the state may know of servers in a moment");
-        assert!(!check.is_collecting(start + REPORT_WAIT_WITHOUT_SERVERS, 0), "nobody is there to listen to");
+        assert!(check.is_collecting(start, 0), "the state may not have caught up yet");
+        assert!(!check.is_collecting(start + REPORT_WAIT_WITHOUT_SERVERS, 0), "there are no servers to wait for");
     }
 
     #[test]
     fn a_reported_index_is_missing_until_the_log_has_it() {
         let (start, last) = (Instant::now(), Some(6));
         let check = RollbackCheck::new(start);
-        assert!(check.must_refuse_vote(last, Some(9)), "nobody has spoken yet");
+        assert!(check.must_refuse_vote(last, Some(9)), "no caller has reported yet");
         assert_eq!(check.missing_index(None), None);
         check.record_seen_index("sds s1", 7);
         check.record_seen_index("sdc c1", 5);

@@ -33,7 +33,8 @@ use crate::{
 
 const APPLIED: &[u8] = b"applied";
 /// The newest known format. It allows rows of volume trees and snapshot barriers, which older builds would treat as
-/// corruption. A state without such rows is written as [`FORMAT_WITHOUT_LAYERS`], so that older builds can still read it.
+/// corruption. A state without such rows is written as [`FORMAT_WITHOUT_LAYERS`], so that older builds can still read
+/// it.
 const FORMAT: u32 = 2;
 /// The format of a state without those rows.
 const FORMAT_WITHOUT_LAYERS: u32 = 1;

@@ -1,4 +1,5 @@
-//! Which of the `state-*` directories is the live one: `CURRENT_STATE`, flipped atomically when a snapshot is installed.
+//! Which of the `state-*` directories is the live one: `CURRENT_STATE`, flipped atomically when a snapshot is
+//! installed.
 
 use std::{fs, path::Path};
 
@@ -73,7 +74,7 @@ mod tests {
         let text = fs::read(&path).unwrap();
         for length in 0..text.len() {
             fs::write(&path, &text[..length]).unwrap();
-            assert!(current(dir.path()).is_err(), "a pointer of {length} bytes was believed");
+            assert!(current(dir.path()).is_err(), "a pointer of {length} bytes was accepted");
         }
     }
 }

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use super::AppliedPosition;
 use crate::state::{RowChange, Table};
 
-/// Bytes of changes after which they are written: about a thousand small commands, which take the Raft thread a few milliseconds.
+/// Bytes of changes after which they are written: about a thousand small commands, which take the Raft thread a few
+/// milliseconds.
 const WRITE_AFTER_BYTES: usize = 256 << 10;
 
 #[derive(Default)]

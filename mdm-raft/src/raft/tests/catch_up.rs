@@ -57,7 +57,7 @@ async fn catch_up_after(away: u64, snapshot_after: u64) {
         let status = group.status();
         Some(status.last_log? - status.purged?.index).filter(|kept| *kept <= 2 * snapshot_after)
     };
-    let kept = until("a cut log", kept).await;
+    let kept = until("the log to be purged", kept).await;
 
     let began = Instant::now();
     cluster.0[lagging].start().await;
@@ -85,7 +85,7 @@ async fn a_lagging_member_catches_up_while_the_leader_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a minute: the size of the promise, for a person to run"]
+#[ignore = "takes a minute; run it manually"]
 async fn a_member_100_000_commands_behind_catches_up() {
     catch_up_after(100_000, 10_000).await;
 }
@@ -101,7 +101,7 @@ async fn an_install_interrupted_at_any_step_is_repeated() {
         cluster.0[lagging].kill().await;
         propose_many(&cluster, 200).await;
         let group = cluster.0[leader].group().clone();
-        until("a cut log", || group.status().purged.filter(|id| id.index > 20)).await;
+        until("the log to be purged", || group.status().purged.filter(|id| id.index > 20)).await;
 
         // Start the member with a fault that stops it at this step and leaves its files as they are then.
         let failed = Arc::new(Mutex::new(None));
@@ -159,7 +159,7 @@ async fn the_space_of_a_purged_log_is_reclaimed() {
         let status = group.status();
         Some(status.last_log? - status.purged?.index).filter(|kept| *kept <= 200)
     };
-    let kept = until("a cut log", kept).await;
+    let kept = until("the log to be purged", kept).await;
     // Reclaiming and RocksDB's file deletion run in the background, which takes longer on a busy disk. What remains is
     // the kept entries (13 MB) and the appends since the last round began (16 MiB), each at most once in a WAL and once
     // in a table.

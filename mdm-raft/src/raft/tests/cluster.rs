@@ -26,7 +26,7 @@ async fn the_group_outlives_its_leader_and_takes_it_back() {
     cluster.wait_for_domain("d9").await;
     let (successor, (revision, seen)) = cluster.read(|state| state.domain_by_name("d3").is_some()).await;
     assert!(seen && revision.get() > 0);
-    // Log time went on across the leaders.
+    // Log time continues across leaders.
     assert!(cluster.0[successor].group().log_time() >= *times.iter().min().unwrap());
     cluster.stop().await;
 }
@@ -41,7 +41,7 @@ async fn a_member_behind_the_purged_log_gets_a_snapshot() {
     cluster.propose_domains(5..150).await;
     let leader = cluster.leader().await;
     let purged = || cluster.0[leader].group().status().purged.filter(|id| id.index > 20);
-    until("a cut log", purged).await;
+    until("the log to be purged", purged).await;
 
     // Partition the member until the test has subscribed, or the snapshot could arrive unobserved.
     cluster.0[lagging].links.partition();
@@ -60,7 +60,7 @@ async fn a_member_behind_the_purged_log_gets_a_snapshot() {
     assert!(tokio::time::timeout(Duration::from_secs(5), replaced).await.unwrap(), "caught up without a snapshot");
     assert_eq!(states_differing(&cluster).await, 0);
 
-    // What was installed is there after a restart, too.
+    // The installed snapshot survives a restart.
     cluster.0[lagging].kill().await;
     cluster.0[lagging].start().await;
     cluster.propose(domain("last")).await;
@@ -81,11 +81,11 @@ async fn a_leader_without_a_quorum_serves_no_reads_and_acknowledges_no_writes() 
 
     let read = cluster.0[old].group().read(|_| ()).await.unwrap_err();
     assert!(matches!(read, ReadError::Unconfirmed { .. } | ReadError::NotLeader { .. }), "{read}");
-    assert!(has_domain(cluster.0[old].group(), "before"), "a stale read needs nobody");
+    assert!(has_domain(cluster.0[old].group(), "before"), "a stale read needs no quorum");
     let proposed = cluster.0[old].group().propose(domain("lost")).await.unwrap_err();
     assert!(matches!(proposed, ProposeError::Unknown { .. } | ProposeError::NotLeader { .. }), "{proposed}");
 
-    // The others go on, and nothing the old leader could not commit comes back.
+    // The others continue, and the old leader's uncommitted entries are discarded.
     cluster.propose(domain("meanwhile")).await;
     cluster.0[old].links.heal();
     cluster.wait_for_domain("meanwhile").await;
@@ -101,7 +101,7 @@ async fn a_follower_redirects_to_the_leader() {
     let leader = cluster.leader().await;
     let follower = cluster.0[(leader + 1) % 3].group();
     let knows = || follower.leader().get().leader;
-    let named = until("the follower to know", knows).await;
+    let named = until("the follower to learn the leader", knows).await;
     assert_eq!(named.id, cluster.0[leader].identity.node);
     match follower.propose(domain("x")).await.unwrap_err() {
         ProposeError::NotLeader { leader: Some(info), term } => {
@@ -158,16 +158,17 @@ async fn only_a_partitioned_member_loses_quorum_contact() {
     // A partitioned member keeps its last role in openraft. Test both a follower and the leader.
     for cut in [(leader + 1) % 3, leader] {
         cluster.0[cut].links.partition();
-        until("silence", || (cluster.0[cut].group().since_quorum_contact() > long).then_some(())).await;
+        until("the loss of quorum contact", || (cluster.0[cut].group().since_quorum_contact() > long).then_some(()))
+            .await;
         let others = cluster.0.iter().enumerate().filter(|(member, _)| *member != cut);
         for (_, member) in others {
             // The others may have to elect a leader first.
             cluster.leader().await;
-            let heard = until("news", || (member.group().since_quorum_contact() < long).then_some(()));
-            tokio::time::timeout(2 * long, heard).await.expect("the others hear of one another");
+            let heard = until("quorum contact", || (member.group().since_quorum_contact() < long).then_some(()));
+            tokio::time::timeout(2 * long, heard).await.expect("the others keep their quorum");
         }
         cluster.0[cut].links.heal();
-        until("news", || (cluster.0[cut].group().since_quorum_contact() < long).then_some(())).await;
+        until("quorum contact", || (cluster.0[cut].group().since_quorum_contact() < long).then_some(())).await;
     }
     cluster.stop().await;
 }

@@ -27,7 +27,7 @@ const CHILD_DIRECTORY: &str = "PFLEX_TEST_CRASH_DIR";
 
 /// Not a test: the child process that the next test starts and kills.
 #[test]
-#[ignore = "run by killed_while_appending"]
+#[ignore = "run as a child process by the next test"]
 fn child_appends_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIRECTORY) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -1,5 +1,5 @@
-//! Formats of the state: what released builds stored is read and stays as it was, and they ask for a newer version
-//! where they must.
+//! State formats: the state of released builds is read and kept unchanged, and the format number rises only for rows
+//! that they cannot read.
 
 use std::{path::Path, process::Command};
 
@@ -20,7 +20,7 @@ fn open(state: &Path) -> DB {
     DB::open_cf(&Options::default(), state, columns).unwrap()
 }
 
-/// `tests/upgrade_from_releases.rs` has the whole cluster go on; here are its rows.
+/// `tests/upgrade_from_releases.rs` upgrades the whole cluster; this test compares the rows.
 #[test]
 fn the_state_of_a_released_build_round_trips_unchanged() {
     let dir = tempfile::tempdir().unwrap();
@@ -63,7 +63,7 @@ async fn the_state_has_another_format_only_while_it_has_rows_that_older_builds_d
         // Flushes the state, too.
         group.snapshot_now().await.unwrap();
         group.stop().await;
-        // It has the database open.
+        // The group holds the database open.
         drop(group);
         assert_eq!(format(dir.path()), expected);
     }

@@ -131,7 +131,7 @@ async fn a_lost_store_is_never_recreated() {
     let said = refusal(dir.path(), config(CLUSTER, 1)).await;
     assert!(said.contains(ADVICE), "{said}");
     std::fs::remove_dir_all(dir.path().join("raft.db")).unwrap();
-    assert!(RaftGroup::create_store(dir.path(), identity(1)).is_err(), "what is left is never emptied to make room");
+    assert!(RaftGroup::create_store(dir.path(), identity(1)).is_err(), "a partial store is never overwritten");
 }
 
 /// RocksDB loops forever on a WAL in which one bit of a record's type is flipped.

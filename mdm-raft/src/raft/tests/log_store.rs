@@ -20,7 +20,7 @@ use crate::raft::{
     log_store::{LogStore, WalSync},
 };
 
-/// A disk whose syncs wait for the test, and fail when it says so.
+/// A `WalSync` whose syncs block until the test sends their result.
 struct GatedSync {
     real: Box<dyn WalSync>,
     results: mpsc::Receiver<bool>,
@@ -109,7 +109,7 @@ async fn ten_entries(dir: &std::path::Path) {
     append(&mut store, (0..10).map(|index| entry(1, index))).await.unwrap().await.unwrap().unwrap();
 }
 
-/// Changes the database behind the store's back.
+/// Modifies the database directly, bypassing the store.
 fn tamper(dir: &std::path::Path, change: impl FnOnce(&DB)) {
     let db = DB::open_cf(&Options::default(), dir.join("raft.db"), ["default", "log", "meta"]).unwrap();
     change(&db);

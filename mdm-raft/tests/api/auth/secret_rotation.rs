@@ -68,7 +68,7 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     cluster.restart(at);
     let deadline = Instant::now() + Duration::from_secs(20);
     while cluster.status().await.keys[1].waiting_for != ["s2"] {
-        assert!(Instant::now() < deadline, "s1 says again that it has it");
+        assert!(Instant::now() < deadline, "s1 confirms the key to the new leader");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 

@@ -55,7 +55,7 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
     let ahead = stamp.wait_for(|stamp| stamp.0 > 0).await.unwrap().0 + OUTAGE_MS;
     one.behavior.send_modify(|says| says.log_time_ms = ahead);
     let caught_up = tokio::time::timeout(Duration::from_secs(20), stamp.wait_for(|stamp| stamp.0 >= ahead)).await;
-    caught_up.expect("a beat is answered with a time that is not behind it").unwrap();
+    caught_up.expect("the leader's log time catches up with the heartbeat").unwrap();
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead, "{} is expired at {ahead}", tokens[0].expires_log_ms);
 

@@ -125,7 +125,7 @@ async fn disabling_a_user_ends_their_watches() {
         loop {
             match watch.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("it ended without a word"),
+                Ok(None) => panic!("the stream ended without a status"),
                 Err(status) => return status,
             }
         }

@@ -92,7 +92,7 @@ async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {
     }
     three.wait_for_map(|map| map.sds.values().filter(|sds| !sds.alive).count() == 2).await;
     let after = cluster.status().await;
-    assert!(after.term > before.term && after.leader != before.leader, "{} led on", before.leader);
+    assert!(after.term > before.term && after.leader != before.leader, "MDM {} is still the leader", before.leader);
     let warnings = events(&cluster, "", "warning").await;
     let first = warnings.first().map(|event| (event.kind.as_str(), event.object.clone()));
     assert_eq!(first, Some(("eviction.hold", format!("mdm {}", before.leader))), "{warnings:#?}");
@@ -109,7 +109,7 @@ async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {
     }
     three.wait_for_map(|map| map.sds.values().filter(|sds| !sds.alive).count() == 2).await;
     let after = cluster.status().await;
-    assert!(after.term > before.term && after.leader != before.leader, "{} led on", before.leader);
+    assert!(after.term > before.term && after.leader != before.leader, "MDM {} is still the leader", before.leader);
     cluster.stop().await;
 }
 

@@ -38,7 +38,7 @@ async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
         .pgs
         .values()
         .find(|pg| pg.in_sync.len() == 1 && pg.in_sync[0].sds.get() == two.id)
-        .expect("two serves some of its groups alone");
+        .expect("server 2 is the only in-sync replica of some PGs");
     two.activate(&cluster, &map).await;
     let mut in_sync: Vec<Member> = pg.in_sync.iter().map(|m| member(m.device.get(), m.sds.get(), 1)).collect();
     in_sync.push(member(1, one.id, 2));
@@ -76,7 +76,7 @@ async fn heartbeats_time_out_after_three_seconds_and_the_same_process_returns() 
     one.behavior.send_modify(|says| says.silent = true);
     two.wait_for_map(|map| map.sds.values().any(|sds| sds.id.get() == one.id && !sds.alive)).await;
     let took = silent.elapsed();
-    assert!(took > Duration::from_millis(2_500), "a connection that stands proves nothing: {took:?}");
+    assert!(took > Duration::from_millis(2_500), "an open connection is no proof of death: {took:?}");
     one.behavior.send_modify(|says| says.silent = false);
     two.wait_for_map(|map| map.sds.values().all(|sds| sds.alive)).await;
     cluster.stop().await;
@@ -110,6 +110,6 @@ async fn a_new_leader_declares_no_server_down() {
         stamp.changed().await.unwrap();
     }
     assert!(stamp.borrow().1 > term, "another leader stamps now");
-    assert_eq!(epochs(&*one.wait_for_map(|_| true).await), before, "no group was moved");
+    assert_eq!(epochs(&*one.wait_for_map(|_| true).await), before, "no PG was reconfigured");
     cluster.stop().await;
 }

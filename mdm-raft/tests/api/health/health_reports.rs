@@ -97,7 +97,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     let stale = until(&cluster, "STALE").await;
     assert_eq!(stale.why, "its health reports are late");
     assert_eq!(stale.oscillation.unwrap().minute, 1);
-    assert_eq!(report(&cluster, 2).await.unwrap_err().reason(), Some(Reason::StaleEpoch), "not the process it was");
+    assert_eq!(report(&cluster, 2).await.unwrap_err().reason(), Some(Reason::StaleEpoch), "not the registered process");
     report(&cluster, 1).await.unwrap();
     let back = until(&cluster, "ACTIVE").await;
     assert!(back.heard_ms_ago.is_some_and(|ms| ms < STALE_MS) && back.since_log_ms > stale.since_log_ms);
@@ -153,7 +153,7 @@ async fn clock_skew_is_reported_until_it_is_corrected() {
     reported_until(3_600_000, " ahead of the leader's").await;
     reported_until(0, "").await;
     reported_until(-3_600_000, " behind the leader's").await;
-    assert_eq!(sdc(&cluster).await.status, "ACTIVE", "it is well all the same");
+    assert_eq!(sdc(&cluster).await.status, "ACTIVE", "clock skew does not change the status");
     cluster.stop().await;
 }
 

@@ -58,5 +58,5 @@ async fn only_the_leader_exports_cluster_metrics() {
     // The new leader has seen two leaderships, and the other member at least the first.
     at_least("pflex.mdm.raft.leader.changes", &[], 3.0);
     cluster.stop().await;
-    assert_eq!(value("pflex.pool.provisioned", &["measured"]), None, "who has ended says nothing");
+    assert_eq!(value("pflex.pool.provisioned", &["measured"]), None, "a stopped MDM exports nothing");
 }

@@ -42,7 +42,7 @@ fn member(cluster: &Cluster, at: usize) -> (Endpoint, FaultInjector) {
 async fn expect_stamps_for(sds: &FakeSds, time: Duration) {
     let (deadline, mut stamp) = (Instant::now() + time, sds.stamp.clone());
     while Instant::now() < deadline {
-        tokio::time::timeout(Duration::from_secs(20), stamp.changed()).await.expect("it is heard").unwrap();
+        tokio::time::timeout(Duration::from_secs(20), stamp.changed()).await.expect("heartbeats are answered").unwrap();
     }
 }
 
@@ -73,14 +73,14 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_declares_them_down() 
     for sds in &servers {
         let map = sds.wait_for_map(|map| map.revision.get() > 0 && map.sds.len() == 3).await;
         assert!(map.sds.values().all(|sds| sds.alive));
-        assert_eq!(epochs(&map), before, "no group was moved");
+        assert_eq!(epochs(&map), before, "no PG was reconfigured");
     }
 
     // The old leader has not seen a newer term, but must refuse all leader-only requests at once.
     let client = pflex_common::mdm::MdmClient::new("test", vec![api], &TlsContext::plaintext());
     client.set_cluster(cluster.id);
     let connection = || client.leader_guess().1;
-    let reason = |answer: Result<(), Status>| status::reason(&answer.expect_err("it leads nobody"));
+    let reason = |answer: Result<(), Status>| status::reason(&answer.expect_err("it is no longer the leader"));
     let report = HealthReport { kind: ComponentKind::Sds.into(), id: servers[0].id, ..Default::default() };
     let create = CreateDomainRequest {
         request: Some(RequestId { client_id: 1, sequence: 1, low_water: 1 }),

@@ -20,9 +20,9 @@ use pflex_proto::{
 use rand::{SeedableRng as _, rngs::StdRng};
 use tonic::{Status, Streaming};
 
-use crate::{
-    testing::mdm_cluster::{Cluster, TIMEOUT},
-    told::{History, assert_mutations_are_detected, can_be_mutated, check},
+use crate::testing::{
+    mdm_cluster::{Cluster, TIMEOUT},
+    watch_history::{History, assert_mutations_are_detected, can_be_mutated, check},
 };
 
 const LONG: Duration = Duration::from_secs(60);
@@ -143,7 +143,7 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         let name = format!("last-{n}");
         cluster.create_domain(&name).await.unwrap();
         made.push(name);
-        assert!(made.len() < MAX_TEST_DOMAINS, "no watcher is told of all these changes");
+        assert!(made.len() < MAX_TEST_DOMAINS, "the watchers do not receive enough updates");
     }
     goal.store(cluster.status().await.revision - 1, Ordering::Release);
     // Make one more map change, so that watchers pass the goal even if the last commands did not change the map.
@@ -228,7 +228,7 @@ async fn a_stalled_watcher_is_disconnected_and_resumes_without_a_gap() {
     let end = loop {
         match stalled.message().await {
             Ok(Some(reply)) => told.record(reply),
-            Ok(None) => panic!("it ended without a word"),
+            Ok(None) => panic!("the stream ended without a status"),
             Err(end) => break end,
         }
     };

@@ -63,7 +63,7 @@ async fn an_sds_sees_changes_whoever_leads() {
     cluster.stop_leader().await;
     cluster.create_volume("v", GIB).await.unwrap();
     let map = one.wait_for_map(|map| map.volume_named("v").is_some()).await;
-    assert!(map.pgs.values().all(|pg| pg.in_sync.len() == 2), "nobody was taken for lost because a leader went");
+    assert!(map.pgs.values().all(|pg| pg.in_sync.len() == 2), "a leader change marks no server down");
     cluster.stop().await;
 }
 

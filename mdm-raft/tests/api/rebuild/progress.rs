@@ -58,6 +58,6 @@ async fn a_rebuild_starts_when_a_server_goes_down_and_reports_what_it_waits_for(
     let snapshots = cluster.client.read(TIMEOUT, |connection| async move {
         WorkClient::new(connection).list_snapshots(ListSnapshotsRequest { volume: "v".into(), stale: false }).await
     });
-    assert!(snapshots.await.unwrap().snapshots.is_empty(), "nothing makes one yet");
+    assert!(snapshots.await.unwrap().snapshots.is_empty(), "the volume has no snapshots");
     cluster.stop().await;
 }

@@ -129,7 +129,7 @@ async fn server_reports_override_the_backup_after_a_restore() {
     let running = tokio::spawn(daemon::run(config, TlsContext::plaintext(), shutdown.clone()));
     let client = MdmClient::new("test", vec![joining.api()], &TlsContext::plaintext());
     let after = status(&client).await;
-    assert!(after.term > before.term + (1 << 40) - 1, "a leader of before is older: {}", after.term);
+    assert!(after.term > before.term + (1 << 40) - 1, "the term exceeds all terms before the restore: {}", after.term);
     assert!(after.revision >= before.revision.saturating_sub(100) + (1 << 40), "{}", after.revision);
     assert_eq!((after.health.as_str(), after.recovering), ("critical", true));
     assert!(after.cluster_generation > before.cluster_generation);
@@ -231,7 +231,7 @@ async fn forced_promotion_gives_up_a_lost_replica_and_reports_it() {
         })
     };
     assert_eq!(promote().await.unwrap_err().reason(), Some(Reason::Precondition), "it is not frozen");
-    assert_eq!(freeze(1).await.unwrap_err().reason(), Some(Reason::Precondition), "1 is away");
+    assert_eq!(freeze(1).await.unwrap_err().reason(), Some(Reason::Precondition), "device 1 is down");
     let frozen = freeze(2).await.unwrap();
     assert_eq!((frozen.lost, frozen.volumes), (vec!["device 1 of sds s1".to_owned()], vec!["v".to_owned()]));
     let seen = status(&cluster.client).await;
@@ -239,7 +239,7 @@ async fn forced_promotion_gives_up_a_lost_replica_and_reports_it() {
     let map = second.wait_for_map(|map| map.pools.values().any(|pool| !pool.frozen.is_empty())).await;
     assert!(map.pgs.values().all(|pg| pg.primary.is_none()));
     let waits = promote().await.unwrap();
-    assert!(waits.wait_ms > 60_000, "tokens of before live on: {}", waits.wait_ms);
+    assert!(waits.wait_ms > 60_000, "earlier tokens are still valid: {}", waits.wait_ms);
 
     // The device returns empty, which proves that the process that had it open is dead.
     let emptied = cluster.client.read(TIMEOUT, |connection| async move {

@@ -155,8 +155,8 @@ async fn every_refusal_is_precise_and_changes_nothing() {
         ("no name", cluster.create_domain("").await, Reason::Invalid),
         ("a newline", cluster.create_domain("a\nb").await, Reason::Invalid),
         ("a slash", cluster.create_domain("a/b").await, Reason::Invalid),
-        ("seven groups", write!(cluster, create_pool(pool("q", 7))), Reason::Invalid),
-        ("too many groups", write!(cluster, create_pool(pool("q", 1 << 20))), Reason::Invalid),
+        ("seven PGs", write!(cluster, create_pool(pool("q", 7))), Reason::Invalid),
+        ("too many PGs", write!(cluster, create_pool(pool("q", 1 << 20))), Reason::Invalid),
     ];
     let unmap = UnmapVolumeRequest { volume: "w".into(), sdc: "c".into(), ..Default::default() };
     cases.push(("unmap what is not mapped", write!(cluster, unmap_volume(unmap)), Reason::NotFound));
@@ -192,7 +192,11 @@ async fn every_refusal_is_precise_and_changes_nothing() {
     };
     let reply = reconfigure(process_id, group.epoch - 1).await.unwrap();
     assert!(!reply.results[0].accepted, "{reply:?}");
-    assert_eq!(reply.results[0].current.as_ref().unwrap().epoch, group.epoch, "and it says what is");
+    assert_eq!(
+        reply.results[0].current.as_ref().unwrap().epoch,
+        group.epoch,
+        "the reply has the current configuration"
+    );
     assert_eq!(reconfigure(vec![9; 16], group.epoch).await.unwrap_err().reason(), Some(Reason::StaleEpoch));
     let issue = cluster.client.read(TIMEOUT, |connection| async move {
         let request = IssueTokensRequest { sdc_id: 99, process_id: vec![1; 16], ..Default::default() };
@@ -221,7 +225,7 @@ async fn every_service_rejects_a_caller_from_another_cluster() {
     let api = cluster.members.lock().unwrap()[0].api();
     let another = uuid::Uuid::new_v4();
     /// Returns the status of a call that carries another cluster's id.
-    macro_rules! strange {
+    macro_rules! foreign_call {
         ($client:ident . $method:ident) => {{
             let mut request = Request::new(Default::default());
             request.metadata_mut().insert(status::CLUSTER_ID, another.to_string().parse().unwrap());
@@ -232,16 +236,16 @@ async fn every_service_rejects_a_caller_from_another_cluster() {
         }};
     }
     for (what, error) in [
-        strange!(AdminClient.create_volume),
-        strange!(AdminClient.list_volumes),
-        strange!(DiscoveryClient.register),
-        strange!(PlacementClient.reconfigure),
-        strange!(TokensClient.issue),
-        strange!(TokensClient.keys),
-        strange!(SessionsClient.open_client),
-        strange!(ClusterClient.status),
-        strange!(ClusterClient.rotate_secret),
-        strange!(MapClient.watch),
+        foreign_call!(AdminClient.create_volume),
+        foreign_call!(AdminClient.list_volumes),
+        foreign_call!(DiscoveryClient.register),
+        foreign_call!(PlacementClient.reconfigure),
+        foreign_call!(TokensClient.issue),
+        foreign_call!(TokensClient.keys),
+        foreign_call!(SessionsClient.open_client),
+        foreign_call!(ClusterClient.status),
+        foreign_call!(ClusterClient.rotate_secret),
+        foreign_call!(MapClient.watch),
     ] {
         assert_eq!((status::reason(&error), error.code()), (Some(Reason::WrongCluster), Code::FailedPrecondition));
         let said = error.message();
@@ -258,7 +262,7 @@ async fn every_service_rejects_a_caller_from_another_cluster() {
     let refused = DiscoveryClient::new(api.channel(&TlsContext::plaintext())).register(stranger).await.unwrap_err();
     assert_eq!(status::reason(&refused), Some(Reason::WrongCluster));
     let unnamed = AdminClient::new(api.channel(&TlsContext::plaintext())).list_domains(ListRequest::default()).await;
-    assert!(unnamed.is_ok(), "who does not know its cluster yet may ask");
+    assert!(unnamed.is_ok(), "a caller without a cluster id is accepted");
     assert!(map_of(&cluster).await == before);
     cluster.stop().await;
 }

@@ -99,7 +99,7 @@ async fn bad_requests_get_one_clear_line() {
         })
         .await
         .unwrap_err();
-    assert_eq!(unnumbered.reason(), Some(Reason::Invalid), "what changes things names a session");
+    assert_eq!(unnumbered.reason(), Some(Reason::Invalid), "a mutating request needs a session");
     let nobody = cluster
         .client
         .read(TIMEOUT, |connection| async move {

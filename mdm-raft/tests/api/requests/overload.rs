@@ -80,13 +80,13 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_without_a_handshake_are_limited_and_time_out() {
-    const PLACES: usize = 40;
-    let limits = Limits { connections: PLACES, ..Limits::default() };
+    const SLOTS: usize = 40;
+    let limits = Limits { connections: SLOTS, ..Limits::default() };
     let cluster = Cluster::start_with_limits(3, limits).await;
     let before = cluster.status().await;
     let mut silent = Vec::new();
     for [api, raft] in cluster.ports() {
-        for n in 0..3 * PLACES {
+        for n in 0..3 * SLOTS {
             let mut connection = tokio::net::TcpStream::connect(api).await.unwrap();
             if n % 2 == 0 {
                 // Send only part of the HTTP/2 preface, like a slowloris client.
@@ -107,7 +107,7 @@ async fn connections_without_a_handshake_are_limited_and_time_out() {
     let mut fresh = AdminClient::connect(format!("http://{}", cluster.ports()[0][0])).await.unwrap();
     fresh.list_domains(ListRequest { stale: true, ..Default::default() }).await.unwrap();
     let after = cluster.status().await;
-    assert_eq!((after.leader, after.term), (before.leader, before.term), "Raft has its own places");
+    assert_eq!((after.leader, after.term), (before.leader, before.term), "Raft has its own connection limit");
     cluster.stop().await;
 }
 

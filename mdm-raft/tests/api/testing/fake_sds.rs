@@ -202,15 +202,15 @@ struct HeartbeatTask {
 }
 
 /// Sends heartbeats to the current leader until aborted.
-async fn send_heartbeats(beats: HeartbeatTask) {
+async fn send_heartbeats(task: HeartbeatTask) {
     loop {
-        let (endpoint, connection) = beats.client.leader_guess();
+        let (endpoint, connection) = task.client.leader_guess();
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
         let outbound = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let mut replies = match LivenessClient::new(connection).beats(outbound).await {
             Ok(replies) => replies.into_inner(),
             Err(error) => {
-                beats.client.report_not_leader(&endpoint, &error);
+                task.client.report_not_leader(&endpoint, &error);
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
@@ -222,42 +222,42 @@ async fn send_heartbeats(beats: HeartbeatTask) {
                 reply = replies.message() => match reply {
                     Ok(Some(reply)) => {
                         newest_key_id = reply.newest_key_id;
-                        beats.stamped.send_replace((reply.log_time_ms, reply.term));
+                        task.stamped.send_replace((reply.log_time_ms, reply.term));
                     }
                     Ok(None) => break,
                     Err(error) => {
                         if status::leader_hint(&error).is_some() {
-                            beats.client.report_not_leader(&endpoint, &error);
+                            task.client.report_not_leader(&endpoint, &error);
                         }
                         break;
                     }
                 },
                 _ = ticks.tick() => {
-                    let says = *beats.behavior.borrow();
-                    if !says.stuck {
-                        applied = beats.map.borrow().as_ref().map_or(0, |map| map.revision.get());
+                    let behavior = *task.behavior.borrow();
+                    if !behavior.stuck {
+                        applied = task.map.borrow().as_ref().map_or(0, |map| map.revision.get());
                     }
-                    if says.silent {
+                    if behavior.silent {
                         continue;
                     }
                     let device = DeviceBeat {
-                        device_id: beats.device,
-                        incarnation: beats.incarnation,
-                        failed: says.device_failed,
-                        resync_left_bytes: says.resync.0,
-                        resync_sent_bytes: says.resync.1,
+                        device_id: task.device,
+                        incarnation: task.incarnation,
+                        failed: behavior.device_failed,
+                        resync_left_bytes: behavior.resync.0,
+                        resync_sent_bytes: behavior.resync.1,
                         ..Default::default()
                     };
-                    let beat = Beat {
-                        sds_id: beats.sds,
-                        process_id: beats.process.clone(),
+                    let heartbeat = Beat {
+                        sds_id: task.sds,
+                        process_id: task.process.clone(),
                         applied_revision: applied,
                         devices: vec![device],
-                        log_time_ms: says.log_time_ms,
-                        newest_key_id: if says.no_keys { 0 } else { newest_key_id },
+                        log_time_ms: behavior.log_time_ms,
+                        newest_key_id: if behavior.no_keys { 0 } else { newest_key_id },
                         ..Default::default()
                     };
-                    if sender.send(beat).await.is_err() {
+                    if sender.send(heartbeat).await.is_err() {
                         break;
                     }
                 }

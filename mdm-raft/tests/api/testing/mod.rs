@@ -3,3 +3,4 @@
 pub(super) mod fake_sds;
 pub(super) mod mdm_cluster;
 pub(super) mod ports;
+pub(super) mod watch_history;

@@ -107,12 +107,12 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
             known.extend(run.domains.iter().map(String::as_str));
             for domain in run.updates.values().flat_map(|update| &update.domains) {
                 if !known.insert(&domain.name) {
-                    return Err(format!("watcher {n} was told twice of domain {}", domain.name));
+                    return Err(format!("watcher {n} received domain {} twice", domain.name));
                 }
             }
         }
         if let Some(missing) = acknowledged.iter().find(|name| !known.contains(name.as_str())) {
-            return Err(format!("watcher {n} was never told of domain {missing}"));
+            return Err(format!("watcher {n} never received domain {missing}"));
         }
         all.extend(runs.into_iter().map(|run| (n, run)));
     }
@@ -121,7 +121,7 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
         for (m, other) in &all {
             let (from, to) = (one.first.max(other.first), one.newest.min(other.newest));
             if from < to && !one.updates.range(from + 1..=to).eq(other.updates.range(from + 1..=to)) {
-                return Err(format!("watchers {n} and {m} were told different things between {from} and {to}"));
+                return Err(format!("watchers {n} and {m} received different updates between {from} and {to}"));
             }
         }
     }
@@ -161,7 +161,7 @@ pub(crate) fn assert_mutations_are_detected(good: &[History], acknowledged: &[St
     let victim = rng.random_range(0..good.len());
     let told = &good[victim].events;
     let places = mutation_points(good, acknowledged, victim);
-    assert!(!places.is_empty(), "watcher {victim} was told too little for this test");
+    assert!(!places.is_empty(), "watcher {victim} received too few updates for this test");
     let at = places[rng.random_range(0..places.len())];
     let WatchEvent::Update(update) = told[at].clone() else { unreachable!("just looked") };
     let spoil = |what: &str, change: &dyn Fn(&mut Vec<History>)| {
@@ -174,7 +174,7 @@ pub(crate) fn assert_mutations_are_detected(good: &[History], acknowledged: &[St
     spoil("a dropped update", &|bad| drop(bad[victim].events.remove(at)));
     spoil("a doubled update", &|bad| bad[victim].events.insert(at + 1, WatchEvent::Update(update.clone())));
     spoil("two updates out of order", &|bad| bad[victim].events.swap(at, at + 1));
-    spoil("an update that is told again later under another revision", &|bad| {
+    spoil("an update repeated later under another revision", &|bad| {
         let again = MapUpdate { revision: bad[victim].newest + 1, ..(*update).clone() };
         bad[victim].events.push(WatchEvent::Update(Box::new(again)));
     });
@@ -182,7 +182,7 @@ pub(crate) fn assert_mutations_are_detected(good: &[History], acknowledged: &[St
         let WatchEvent::Update(update) = &mut bad[victim].events[at] else { unreachable!("just looked") };
         update.volumes.push(Default::default());
     });
-    spoil("an update that nobody was told", &|bad| {
+    spoil("an update that no watcher received", &|bad| {
         for history in bad {
             history
                 .events

@@ -9,7 +9,7 @@ use pflex_proto::{
 use serde_json::Value;
 
 use crate::{
-    cluster::{Caller, change},
+    cluster::{Caller, mdm_write},
     gateway::{
         Error, Result,
         error::Code,
@@ -26,7 +26,7 @@ impl RequestContext {
         let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
         let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
-        change!(self.caller, PropertiesClient.map_volume_if(request))
+        mdm_write!(self.caller, PropertiesClient.map_volume_if(request))
             .map(drop)
             .map_err(|error| self.with_mapping_code(error))
     }
@@ -42,7 +42,7 @@ impl RequestContext {
         }
         let pending = self.app.gateway.revocations.begin(id, old)?;
         let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
-        let outcome = change!(self.caller, PropertiesClient.map_volume_if(request));
+        let outcome = mdm_write!(self.caller, PropertiesClient.map_volume_if(request));
         pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
         outcome.map_err(|error| self.with_mapping_code(error))?;
         self.app.gateway.revocations.wait(id).await
@@ -56,7 +56,7 @@ impl RequestContext {
             iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
             bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
         };
-        change!(self.caller, AdminClient.limit_mapping(request))
+        mdm_write!(self.caller, AdminClient.limit_mapping(request))
             .map(drop)
             .map_err(|error| self.with_mapping_code(error))
     }
@@ -82,7 +82,7 @@ impl RequestContext {
             let pending = revocations.begin(id, mapping)?;
             let sdc = Kind::Sdc.id(mapping.sdc_id).reference();
             let request = pb::UnmapVolumeRequest { request: None, volume: id.reference(), sdc };
-            let outcome = change!(self.caller, AdminClient.unmap_volume(request));
+            let outcome = mdm_write!(self.caller, AdminClient.unmap_volume(request));
             pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
             outcome.map_err(|error| self.with_mapping_code(error))?;
         }

@@ -4,7 +4,7 @@ use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
 use serde_json::json;
 
 use crate::{
-    cluster::{ask, change},
+    cluster::{mdm_read, mdm_write},
     gateway::{
         Error, Result,
         object_id::{Id, Kind},
@@ -48,7 +48,7 @@ impl RequestContext {
                 taken.iter().map(|snapshot| Kind::Volume.id(snapshot.id).reference()).collect();
             if !snapshots.is_empty() {
                 let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-                change!(self.caller, SnapshotsClient.delete(request))?;
+                mdm_write!(self.caller, SnapshotsClient.delete(request))?;
             }
         }
         self.assign(volume, None).await
@@ -58,18 +58,18 @@ impl RequestContext {
         let every_minutes = params.require("autoSnapshotCreationCadenceInMin")?;
         let keep = params.require("numOfRetainedSnapshotsPerLevel")?;
         let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
-        match ask!(self.caller, SnapshotsClient.preview_schedule(request.clone())) {
+        match mdm_read!(self.caller, SnapshotsClient.preview_schedule(request.clone())) {
             // An MDM of release 0.3.0 has no preview.
             Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
             preview => drop(self.warning.set(deletion_warning(&preview?))),
         }
-        Ok(Kind::SnapshotPolicy.id(change!(self.caller, SnapshotsClient.set_schedule(request))?.id))
+        Ok(Kind::SnapshotPolicy.id(mdm_write!(self.caller, SnapshotsClient.set_schedule(request))?.id))
     }
 
     async fn assign(&self, volume: Id, policy: Option<Id>) -> Result<()> {
         let schedule = policy.map(Id::reference).unwrap_or_default();
         let request = pb::AssignScheduleRequest { request: None, volume: volume.reference(), schedule };
-        change!(self.caller, SnapshotsClient.assign_schedule(request))?;
+        mdm_write!(self.caller, SnapshotsClient.assign_schedule(request))?;
         Ok(())
     }
 }

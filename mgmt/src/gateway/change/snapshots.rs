@@ -10,7 +10,7 @@ use pflex_proto::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::change,
+    cluster::mdm_write,
     formatting,
     gateway::{
         Error, Result,
@@ -53,7 +53,7 @@ impl RequestContext {
     pub(super) async fn remove_snapshot_group(&self, params: &Params) -> Result<Value> {
         let group_id = params.id("snapGroupId", Kind::SnapshotGroup)?.number;
         let request = pb::DeleteSnapshotsRequest { group_id, ..Default::default() };
-        Ok(json!({ "numberOfVolumes": change!(self.caller, SnapshotsClient.delete(request))?.deleted }))
+        Ok(json!({ "numberOfVolumes": mdm_write!(self.caller, SnapshotsClient.delete(request))?.deleted }))
     }
 
     pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
@@ -74,14 +74,14 @@ impl RequestContext {
         }
         if for_ms != 0 {
             let request = pb::ProtectSnapshotRequest { request: None, snapshot: id.reference(), for_ms };
-            change!(self.caller, SnapshotsClient.protect(request))?;
+            mdm_write!(self.caller, SnapshotsClient.protect(request))?;
         }
         Ok(())
     }
 
     pub(super) async fn make_writable(&self, id: Id) -> Result<()> {
         let request = pb::MakeWritableRequest { request: None, snapshot: id.reference() };
-        change!(self.caller, SnapshotsClient.make_writable(request))?;
+        mdm_write!(self.caller, SnapshotsClient.make_writable(request))?;
         Ok(())
     }
 
@@ -102,14 +102,14 @@ impl RequestContext {
             protect_for_ms,
             plain_names: true,
         };
-        let reply = change!(self.caller, SnapshotsClient.create(request)).map_err(with_snapshot_code)?;
+        let reply = mdm_write!(self.caller, SnapshotsClient.create(request)).map_err(with_snapshot_code)?;
         Ok((reply.snapshots.iter().map(|it| Kind::Volume.id(it.id)).collect(), Kind::SnapshotGroup.id(reply.group_id)))
     }
 
     async fn clone_as_snapshot(&self, source: Id, name: String, read_only: bool) -> Result<Id> {
         let request = pb::CloneVolumeRequest { request: None, source: source.reference(), name };
         let id = Kind::Volume
-            .id(change!(self.caller, SnapshotsClient.clone_volume(request)).map_err(with_snapshot_code)?.id);
+            .id(mdm_write!(self.caller, SnapshotsClient.clone_volume(request)).map_err(with_snapshot_code)?.id);
         let rest = async {
             self.set_labels(id, &[(label::ANCESTOR_LABEL, Some(&source.number.to_string()))]).await?;
             if read_only { self.limit_access(id, true).await } else { Ok(()) }
@@ -121,7 +121,7 @@ impl RequestContext {
     async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
         let (volume, snapshot) = (id.reference(), snapshot.reference());
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
-        match change!(self.caller, SnapshotsClient.restore(request))?.safety_snapshot {
+        match mdm_write!(self.caller, SnapshotsClient.restore(request))?.safety_snapshot {
             Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::ignore_missing_volume),
             None => Ok(()),
         }

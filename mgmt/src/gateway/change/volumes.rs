@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pflex_proto::pb::{self, admin_client::AdminClient, properties_client::PropertiesClient};
 
 use crate::{
-    cluster::change,
+    cluster::mdm_write,
     formatting,
     gateway::{
         Error, Result,
@@ -28,7 +28,7 @@ impl RequestContext {
         };
         let pool = params.id("storagePoolId", Kind::StoragePool)?.reference();
         let request = pb::CreateVolumeRequest { name, pool, size_bytes, ..Default::default() };
-        Ok(Kind::Volume.id(change!(self.caller, AdminClient.create_volume(request))?.id))
+        Ok(Kind::Volume.id(mdm_write!(self.caller, AdminClient.create_volume(request))?.id))
     }
 
     pub(super) async fn resize(&self, id: Id, params: &Params) -> Result<()> {
@@ -40,7 +40,7 @@ impl RequestContext {
             self.make_writable(id).await?;
         }
         let request = pb::ResizeVolumeRequest { request: None, name: id.reference(), size_bytes };
-        change!(self.caller, AdminClient.resize_volume(request))?;
+        mdm_write!(self.caller, AdminClient.resize_volume(request))?;
         Ok(())
     }
 
@@ -54,7 +54,7 @@ impl RequestContext {
 
     pub(super) async fn limit_access(&self, id: Id, read_only: bool) -> Result<()> {
         let request = pb::SetAccessLimitRequest { request: None, volume: id.reference(), read_only };
-        change!(self.caller, PropertiesClient.set_access_limit(request))?;
+        mdm_write!(self.caller, PropertiesClient.set_access_limit(request))?;
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! How objects are related. goscaleio follows `links` instead of building paths, so links and relationships come from one table.
+//! How objects are related. goscaleio follows `links` instead of building paths, so links and relationships come from
+//! one table.
 
 use serde_json::{Value, json};
 

@@ -1,6 +1,7 @@
 //! Domains, pools, fault sets, servers, devices and clients as PowerFlex objects.
 //!
-//! A feature that pflex lacks is shown as switched off. A field is null rather than missing where a client reads it unchecked.
+//! A feature that pflex lacks is shown as switched off. A field is null rather than missing where a client reads it
+//! unchecked.
 
 use std::collections::HashMap;
 

@@ -34,7 +34,7 @@ pub(crate) enum Verb {
     Accounts(AccountVerb),
 }
 
-/// What is done with snapshots and clones.
+/// Actions on snapshots and clones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SnapshotVerb {
     Take,
@@ -43,7 +43,7 @@ pub(crate) enum SnapshotVerb {
     Delete,
 }
 
-/// What is done with snapshot schedules.
+/// Actions on snapshot schedules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScheduleVerb {
     Create,
@@ -185,10 +185,12 @@ const MOVES: FieldKind =
     FieldKind::Choice(&[("no", "keep its replicas in place"), ("yes", "move its replicas to other servers first")]);
 
 macro_rules! actions {
-    ($($verb:ident $(($which:expr))? $path:literal $role:ident $place:expr, $title:literal, $what:literal, [$($field:expr),*];)*) => {
+    ($($verb:ident $(($which:expr))? $path:literal $role:ident $location:expr,
+        $title:literal, $description:literal, [$($field:expr),*];)*) => {
         /// All actions, in display order.
         pub(crate) const ACTIONS: &[Action] = &[$(Action {
-            verb: Verb::$verb $(($which))?, path: $path, title: $title, description: $what, role: $role, location: $place, fields: &[$($field),*],
+            verb: Verb::$verb $(($which))?, path: $path, title: $title, description: $description,
+            role: $role, location: $location, fields: &[$($field),*],
         }),*];
     };
 }

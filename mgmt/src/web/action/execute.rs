@@ -13,7 +13,7 @@ use super::{
     definitions::{Action, Verb},
 };
 use crate::{
-    cluster::{ask, change},
+    cluster::{mdm_read, mdm_write},
     login::Viewer,
     web::App,
 };
@@ -31,7 +31,7 @@ pub(super) async fn perform(
             let (name, pool, size) = (params.text("name")?, params.text("pool")?, params.size::<VolumeSize>("size")?);
             let request =
                 CreateVolumeRequest { name: name.clone(), pool, size_bytes: size.bytes, ..Default::default() };
-            change!(caller, AdminClient.create_volume(request))?;
+            mdm_write!(caller, AdminClient.create_volume(request))?;
             Ok(format!("Volume {name} was created.{}", sentence(size.note())))
         }
         Verb::MapVolume => {
@@ -43,15 +43,15 @@ pub(super) async fn perform(
             let (volume, sdc) = (params.text("volume")?, params.text("client")?);
             let said = format!("Volume {volume} is no longer mapped to {sdc}.");
             let request = UnmapVolumeRequest { volume, sdc, ..Default::default() };
-            Ok(said + &pending_revocation_note(&change!(caller, AdminClient.unmap_volume(request))?))
+            Ok(said + &pending_revocation_note(&mdm_write!(caller, AdminClient.unmap_volume(request))?))
         }
         Verb::LimitMapping => super::mappings::limit(viewer, params).await,
         Verb::ResizeVolume => {
             let (name, size) = (params.text("volume")?, params.size::<NewSize>("size")?);
-            let found = ask!(caller, AdminClient.list_volumes(ListRequest { stale: false, name: name.clone() }))?;
+            let found = mdm_read!(caller, AdminClient.list_volumes(ListRequest { stale: false, name: name.clone() }))?;
             let size_bytes = size.resolve(found.volumes.first().map_or(0, |volume| volume.size_bytes));
             let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
-            change!(caller, AdminClient.resize_volume(request))?;
+            mdm_write!(caller, AdminClient.resize_volume(request))?;
             Ok(format!(
                 "Volume {name} was resized to {}.{}",
                 crate::formatting::size(size_bytes),
@@ -65,19 +65,19 @@ pub(super) async fn perform(
                     "the confirmation does not match “{name}”; nothing was deleted"
                 )));
             }
-            change!(caller, AdminClient.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
+            mdm_write!(caller, AdminClient.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
             Ok(format!("Volume {name} was deleted."))
         }
         Verb::Rebalance => {
             let request = RebalanceRequest { pool: params.text("pool")?, ..Default::default() };
-            match change!(caller, TopologyClient.rebalance(request))?.moves {
+            match mdm_write!(caller, TopologyClient.rebalance(request))?.moves {
                 0 => Ok("The pool is already balanced.".to_owned()),
                 moves => Ok(format!("Rebalance started: {moves} replicas will move.")),
             }
         }
         Verb::Scrub => {
             let pool = params.text("pool")?;
-            change!(
+            mdm_write!(
                 caller,
                 TopologyClient.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() })
             )?;
@@ -86,13 +86,13 @@ pub(super) async fn perform(
         Verb::PauseRebuild | Verb::ResumeRebuild => {
             let (pool, paused) = (params.text("pool")?, action.verb == Verb::PauseRebuild);
             let request = SetRebuildPolicyRequest { pool: pool.clone(), paused: Some(paused), ..Default::default() };
-            change!(caller, WorkClient.set_rebuild_policy(request))?;
+            mdm_write!(caller, WorkClient.set_rebuild_policy(request))?;
             Ok(format!("Rebuilds of pool {pool} {}.", if paused { "are paused" } else { "were resumed" }))
         }
         Verb::EnterMaintenance => {
             let (sds, protected) = (params.text("server")?, params.choice("protected", "yes", "no")?);
             let request = MaintenanceRequest { sds: sds.clone(), protected, ..Default::default() };
-            let reply = change!(caller, TopologyClient.enter_maintenance(request))?;
+            let reply = mdm_write!(caller, TopologyClient.enter_maintenance(request))?;
             Ok(match reply.entered {
                 true => format!("Server {sds} is in maintenance and may be stopped."),
                 false => {
@@ -103,7 +103,7 @@ pub(super) async fn perform(
         Verb::ExitMaintenance => {
             let sds = params.text("server")?;
             let request = MaintenanceRequest { sds: sds.clone(), ..Default::default() };
-            change!(caller, TopologyClient.exit_maintenance(request))?;
+            mdm_write!(caller, TopologyClient.exit_maintenance(request))?;
             Ok(format!("Server {sds} has left maintenance."))
         }
         Verb::DrainServer | Verb::CancelServerDrain => {
@@ -117,13 +117,13 @@ pub(super) async fn perform(
         Verb::ApproveClient | Verb::DisapproveClient => {
             let (name, approved) = (params.text("client")?, action.verb == Verb::ApproveClient);
             let request = ApproveSdcRequest { name: name.clone(), approved, ..Default::default() };
-            let reply = change!(caller, AdminClient.approve_sdc(request))?;
+            let reply = mdm_write!(caller, AdminClient.approve_sdc(request))?;
             let said = format!("Client {name} is {}approved.", if approved { "" } else { "no longer " });
             Ok(said + &pending_revocation_note(&reply))
         }
         Verb::TransferLeadership => {
             let reply =
-                ask!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to: params.number("to")? }))?;
+                mdm_read!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to: params.number("to")? }))?;
             Ok(format!("MDM {} is now the leader.", reply.leader))
         }
         Verb::Acknowledge => {
@@ -150,12 +150,12 @@ pub(super) async fn perform(
 /// Rechecks the user's role with the cluster before a console-local action, because the session's role dates from
 /// login.
 async fn recheck_role(action: &Action, viewer: &Viewer) -> Result<(), ActionError> {
-    let me = ask!(viewer.caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let me = mdm_read!(viewer.caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
     if me.role() >= action.role { Ok(()) } else { Err(ActionError::InsufficientRole) }
 }
 
 async fn drain(viewer: &Viewer, request: DrainRequest) -> Result<String, ActionError> {
-    let reply = change!(viewer.caller, TopologyClient.drain(request))?;
+    let reply = mdm_write!(viewer.caller, TopologyClient.drain(request))?;
     let waits =
         if reply.waits_for.is_empty() { String::new() } else { format!(" Waiting: {}.", reply.waits_for.join(", ")) };
     Ok(match reply.draining {

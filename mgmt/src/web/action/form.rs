@@ -1,4 +1,4 @@
-//! The forms of actions, for those who may do them.
+//! Renders the HTML forms of the actions that the user's role allows.
 
 use maud::{Markup, html};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{cluster::ClusterPoll, login::Viewer};
 
-/// Renders the forms at `place` that the user's role allows. `object` is the page's subject, `typed` holds values to
+/// Renders the forms at `location` that the user's role allows. `object` is the page's subject, `typed` holds values to
 /// prefill, and `snapshots` are the volume's snapshots.
 pub(crate) fn forms(
     place: FormLocation,

@@ -1,4 +1,4 @@
-//! Making and changing mappings. What a request does not name stays as it is.
+//! Actions that create and change mappings. Omitted properties keep their values.
 
 use pflex_common::safety_warnings;
 use pflex_proto::pb::{
@@ -8,13 +8,13 @@ use pflex_proto::pb::{
 
 use super::{ActionError, ActionParams};
 use crate::{
-    cluster::{ask, change},
+    cluster::{mdm_read, mdm_write},
     login::Viewer,
 };
 
 pub(super) async fn map(viewer: &Viewer, params: &ActionParams) -> Result<MappingReply, ActionError> {
     let (request, ..) = request(viewer, params).await?;
-    Ok(change!(viewer.caller, PropertiesClient.map_volume_if(request))?)
+    Ok(mdm_write!(viewer.caller, PropertiesClient.map_volume_if(request))?)
 }
 
 pub(super) async fn limit(viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
@@ -25,7 +25,7 @@ pub(super) async fn limit(viewer: &Viewer, params: &ActionParams) -> Result<Stri
     }
     let said = format!("The limits of volume {volume} on {sdc} were applied.");
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
-    change!(viewer.caller, AdminClient.limit_mapping(request))?;
+    mdm_write!(viewer.caller, AdminClient.limit_mapping(request))?;
     Ok(said)
 }
 
@@ -55,13 +55,13 @@ pub(super) async fn request(
 
 pub(super) async fn find_volume(viewer: &Viewer, name: &str) -> Result<Volume, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let volume = ask!(viewer.caller, AdminClient.list_volumes(request))?.volumes.pop();
+    let volume = mdm_read!(viewer.caller, AdminClient.list_volumes(request))?.volumes.pop();
     volume.ok_or_else(|| ActionError::InvalidValue(format!("volume {name} does not exist")))
 }
 
 pub(super) async fn find_client(viewer: &Viewer, name: &str) -> Result<Sdc, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let sdc = ask!(viewer.caller, AdminClient.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
+    let sdc = mdm_read!(viewer.caller, AdminClient.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
     sdc.ok_or_else(|| ActionError::InvalidValue(format!("client {name} does not exist")))
 }
 

@@ -53,7 +53,7 @@ fn webhook_url<'a>(params: &'a ActionParams, set: &'a str) -> &'a str {
     if is_named("format") && !is_named("url") { set } else { params.raw("url").trim() }
 }
 
-/// A change for the server that is set keeps the fields that it leaves out. An empty field is not left out.
+/// Fills omitted fields from the current settings if the server is unchanged. An empty field does not count as omitted.
 fn with_current_values(params: &ActionParams, set: Option<&Mail>) -> ActionParams {
     let is_change =
         ["server", "from", "to", "user", "password", "ehlo_name"].iter().any(|name| !params.raw(name).is_empty());

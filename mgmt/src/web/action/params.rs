@@ -69,7 +69,7 @@ impl ActionParams {
         object.into_iter().map(pair).collect::<Result<_, _>>().map(Self)
     }
 
-    /// As it was typed; empty if it was not given.
+    /// Returns the value as typed; empty if it was not given.
     pub(crate) fn raw(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
@@ -93,7 +93,7 @@ impl ActionParams {
         (!self.raw(name).trim().is_empty()).then(|| read(self, name)).transpose()
     }
 
-    /// A value that must be there.
+    /// Returns a required value.
     pub(crate) fn text(&self, name: &str) -> Result<String, ActionError> {
         match self.raw(name).trim() {
             "" => Err(ActionError::InvalidValue(format!("`{name}` is missing"))),

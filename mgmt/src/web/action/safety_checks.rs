@@ -1,5 +1,6 @@
-//! What surrounds every action: the check of its fields, and the warnings that the command line gives for the same change
-//! (`pflex_common::safety_warnings`). A person is asked before a risky change; a program is warned, because it has always gone on.
+//! Checks around every action: unknown fields, and the warnings that the command line gives for the same change
+//! (`pflex_common::safety_warnings`). A browser user must confirm a risky change; for compatibility, an API client only
+//! gets a warning.
 
 use std::time::Duration;
 
@@ -17,12 +18,12 @@ use super::{
     mappings::{self, find_client, find_volume},
 };
 use crate::{
-    cluster::ask,
+    cluster::mdm_read,
     login::{Notice, Viewer},
     web::{App, unknown_fields},
 };
 
-/// For a client to report its connections. One that does not answer has none that could fail.
+/// Timeout for a client to report its connections. An unresponsive client has none that could fail.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Protections that the command line has as flags. An action refuses an unknown field that begins with one of these.
@@ -130,7 +131,7 @@ async fn warning_after(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Op
         Verb::ResizeVolume => overcommit_warning(viewer, name("volume")).await,
         Verb::DeleteVolume => {
             let request = SnapshotsRequest { volume: name("volume").to_owned(), limit: 1, ..Default::default() };
-            let left = ask!(viewer.caller, SnapshotsClient.list(request)).ok()?.snapshots;
+            let left = mdm_read!(viewer.caller, SnapshotsClient.list(request)).ok()?.snapshots;
             (!left.is_empty()).then(|| format!("the snapshots of volume {} stay and keep their space", name("volume")))
         }
         _ => None,
@@ -139,7 +140,7 @@ async fn warning_after(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Op
 
 async fn overcommit_warning(viewer: &Viewer, volume: &str) -> Option<String> {
     let pool_id = find_volume(viewer, volume).await.ok()?.pool_id;
-    let pools = ask!(viewer.caller, AdminClient.list_pools(ListRequest::default())).ok()?.pools;
+    let pools = mdm_read!(viewer.caller, AdminClient.list_pools(ListRequest::default())).ok()?.pools;
     safety_warnings::overcommitted(pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == pool_id))?)
 }
 

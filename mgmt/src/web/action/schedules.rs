@@ -1,4 +1,4 @@
-//! What operators do with snapshot schedules.
+//! Actions on snapshot schedules.
 
 use pflex_common::input::{duration_warning, parse_duration};
 use pflex_proto::pb::{
@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::{ActionError, ActionParams, definitions::ScheduleVerb as Verb};
 use crate::{
-    cluster::{ask, change},
+    cluster::{mdm_read, mdm_write},
     login::Viewer,
 };
 
@@ -22,7 +22,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
             }
             let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
             preview(viewer, &request).await?;
-            change!(caller, SnapshotsClient.set_schedule(request))?;
+            mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
             Ok(format!("Schedule {name} was created. Add volumes on its page."))
         }
         Verb::Change => {
@@ -36,7 +36,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
                     if count > names.len() as u64 { " and more" } else { "" },
                 )));
             }
-            change!(caller, SnapshotsClient.set_schedule(request))?;
+            mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
             Ok(match count {
                 0 => format!("Schedule {name} was changed."),
                 _ => format!("Schedule {name} was changed. {count} snapshots will be deleted after its next run."),
@@ -45,7 +45,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
         Verb::Assign => {
             let volume = params.text("volume")?;
             let said = format!("Volume {volume} is on schedule {name}.");
-            change!(
+            mdm_write!(
                 caller,
                 SnapshotsClient.assign_schedule(AssignScheduleRequest { request: None, volume, schedule: name })
             )?;
@@ -57,7 +57,10 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
                 return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")));
             }
             let said = format!("Volume {volume} was removed from the schedule. Its snapshots are kept.");
-            change!(caller, SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
+            mdm_write!(
+                caller,
+                SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() })
+            )?;
             Ok(said)
         }
         Verb::Delete => {
@@ -67,7 +70,10 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
                 )));
             }
             let said = format!("Schedule {name} was deleted. Its snapshots are kept.");
-            change!(caller, SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name }))?;
+            mdm_write!(
+                caller,
+                SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name })
+            )?;
             Ok(said)
         }
     }
@@ -75,12 +81,12 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
 
 async fn find(viewer: &Viewer, name: &str) -> Result<Schedule, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    Ok(ask!(viewer.caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
+    Ok(mdm_read!(viewer.caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
 }
 
-/// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots that nobody was asked about.
+/// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots without confirmation.
 async fn preview(viewer: &Viewer, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
-    match ask!(viewer.caller, SnapshotsClient.preview_schedule(request.clone())) {
+    match mdm_read!(viewer.caller, SnapshotsClient.preview_schedule(request.clone())) {
         Err(error) if error.code() == Some(Code::Unimplemented) => {
             Err(ActionError::Precondition("an MDM runs an older release; upgrade all MDMs first".to_owned()))
         }

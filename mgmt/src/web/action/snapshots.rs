@@ -1,4 +1,4 @@
-//! What operators do with snapshots and clones, from the page of a volume.
+//! Actions on snapshots and clones, offered on a volume's page.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use pflex_proto::pb::{
 };
 
 use super::{ActionError, ActionParams, definitions::SnapshotVerb as Verb};
-use crate::{cluster::change, login::Viewer};
+use crate::{cluster::mdm_write, login::Viewer};
 
 /// Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(50);
@@ -21,25 +21,25 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
             let said = format!("Snapshot {volume}@{name} was taken.");
             let request =
                 CreateSnapshotsRequest { targets: vec![SnapshotTarget { volume, name }], ..Default::default() };
-            change!(caller, SnapshotsClient.create(request))?;
+            mdm_write!(caller, SnapshotsClient.create(request))?;
             Ok(said)
         }
         Verb::Clone => {
             let request = CloneVolumeRequest { request: None, source: volume.clone(), name: params.text("name")? };
-            let clone = change!(caller, SnapshotsClient.clone_volume(request))?;
+            let clone = mdm_write!(caller, SnapshotsClient.clone_volume(request))?;
             Ok(format!("Volume {} was cloned from {volume}.", clone.name))
         }
         Verb::Restore => {
             let snapshot = confirmed_snapshot(params, &volume)?;
             let said = format!("Volume {volume} was restored from {snapshot}.");
             let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
-            let safety = change!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
+            let safety = mdm_write!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
             Ok(format!("{said} Its previous content is in snapshot {}.", safety.name))
         }
         Verb::Delete => {
             let snapshot = confirmed_snapshot(params, &volume)?;
             let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
-            change!(caller, SnapshotsClient.delete(request))?;
+            mdm_write!(caller, SnapshotsClient.delete(request))?;
             Ok(format!("Snapshot {snapshot} was deleted."))
         }
     }
@@ -47,7 +47,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
 
 pub(super) async fn undelete(viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
     let request = UndeleteVolumeRequest { request: None, snapshot: params.text("snapshot")? };
-    let volume = change!(viewer.caller, SnapshotsClient.undelete(request))?;
+    let volume = mdm_write!(viewer.caller, SnapshotsClient.undelete(request))?;
     Ok(format!("Volume {} was restored, with a new id and without its mappings, labels and schedule.", volume.name))
 }
 

@@ -6,7 +6,7 @@ use pflex_proto::pb::{
 };
 
 use super::{ActionError, ActionParams, definitions::AccountVerb as Verb};
-use crate::{cluster::change, login::Viewer};
+use crate::{cluster::mdm_write, login::Viewer};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -18,38 +18,38 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
         Verb::CreateUser => {
             let (password, role) = (password(params)?, role(params)?.into());
             let request = CreateUserRequest { name: name.clone(), password, role, ..Default::default() };
-            change!(caller, UsersClient.create_user(request))?;
+            mdm_write!(caller, UsersClient.create_user(request))?;
             Ok(format!("User {name} was created."))
         }
         Verb::SetPassword => {
             let request = ChangeUserRequest { password: Some(password(params)?), ..change };
-            change!(caller, UsersClient.change_user(request))?;
+            mdm_write!(caller, UsersClient.change_user(request))?;
             Ok(format!("The password of {name} was changed; the user must log in again."))
         }
         Verb::SetRole => {
             let request = ChangeUserRequest { role: Some(role(params)?.into()), ..change };
-            change!(caller, UsersClient.change_user(request))?;
+            mdm_write!(caller, UsersClient.change_user(request))?;
             Ok(format!("The role of {name} was changed; the user must log in again."))
         }
         Verb::DisableUser | Verb::EnableUser => {
             let disabled = verb == Verb::DisableUser;
-            change!(caller, UsersClient.change_user(ChangeUserRequest { disabled: Some(disabled), ..change }))?;
+            mdm_write!(caller, UsersClient.change_user(ChangeUserRequest { disabled: Some(disabled), ..change }))?;
             Ok(format!("User {name} was {}.", if disabled { "disabled" } else { "enabled" }))
         }
         Verb::DeleteUser => {
             let request = DeleteUserRequest { name: name.clone(), ..Default::default() };
-            change!(caller, UsersClient.delete_user(request))?;
+            mdm_write!(caller, UsersClient.delete_user(request))?;
             Ok(format!("User {name} and their API keys were deleted."))
         }
         Verb::CreateKey => {
             let valid_ms = params.number::<u64>("days")?.saturating_mul(DAY_MS);
             let request = CreateKeyRequest { name, role: role(params)?.into(), valid_ms, ..Default::default() };
-            let key = change!(caller, UsersClient.create_key(request))?.key;
+            let key = mdm_write!(caller, UsersClient.create_key(request))?.key;
             Ok(format!("Copy this key now, it is not shown again: {key}"))
         }
         Verb::DeleteKey => {
             let request = DeleteKeyRequest { name: name.clone(), ..Default::default() };
-            change!(caller, UsersClient.delete_key(request))?;
+            mdm_write!(caller, UsersClient.delete_key(request))?;
             Ok(format!("API key {name} was deleted."))
         }
     }

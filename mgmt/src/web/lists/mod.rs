@@ -13,7 +13,7 @@ use pflex_proto::pb::{
 };
 
 use super::App;
-use crate::{cluster::ask, login::Viewer};
+use crate::{cluster::mdm_read, login::Viewer};
 use rows::{
     alert_row, client_row, device_row, event_row, job_row, key_row, limit_row, mapping_rows, member_row,
     names_of_clients, pg_row, pool_row, refused_token_row, server_row, servers_of_devices, token_row, user_row,
@@ -339,7 +339,7 @@ impl List {
         let mut warning = None;
         let rows = match self {
             Self::Volumes => {
-                let mut volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
+                let mut volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 // Snapshots are listed on their volume's page while that volume exists.
                 let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
@@ -349,34 +349,34 @@ impl List {
                 volumes.iter().map(|volume| volume_row(volume, &clients, &reading)).collect()
             }
             Self::Mappings => {
-                let volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
+                let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 let clients = names_of_clients(&reading);
                 volumes.iter().flat_map(|volume| mapping_rows(volume, &clients)).collect()
             }
             Self::Pools => {
-                let pools = ask!(caller, AdminClient.list_pools(list))?.pools;
+                let pools = mdm_read!(caller, AdminClient.list_pools(list))?.pools;
                 pools.iter().filter_map(pool_row).collect()
             }
             Self::Servers => {
-                let servers = ask!(caller, AdminClient.list_sds(list))?.sds;
+                let servers = mdm_read!(caller, AdminClient.list_sds(list))?.sds;
                 servers.iter().filter_map(server_row).collect()
             }
             Self::Devices => {
-                let servers = ask!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
+                let servers = mdm_read!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
                 let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
                 let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
                 wanted.map(|(row, device)| device_row(row, device, &reading)).collect()
             }
             Self::Clients => {
-                let clients = ask!(caller, AdminClient.list_sdcs(list))?.sdcs;
+                let clients = mdm_read!(caller, AdminClient.list_sdcs(list))?.sdcs;
                 clients.iter().filter_map(client_row).collect()
             }
             Self::Members => {
-                let status = ask!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+                let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
                 status.members.iter().map(member_row).collect()
             }
             Self::Rebuilds => {
-                let jobs = ask!(caller, WorkClient.list_rebuilds(ListRebuildsRequest::default()))?.rebuilds;
+                let jobs = mdm_read!(caller, WorkClient.list_rebuilds(ListRebuildsRequest::default()))?.rebuilds;
                 jobs.iter().rev().map(job_row).collect()
             }
             Self::Alerts => match app.store.alerts(MAX_ALERTS).await {
@@ -388,38 +388,38 @@ impl List {
             },
             Self::Events => {
                 let request = ListEventsRequest { limit: MAX_EVENTS, ..Default::default() };
-                let events = ask!(caller, InsightClient.events(request))?.events;
+                let events = mdm_read!(caller, InsightClient.events(request))?.events;
                 events.iter().rev().map(event_row).collect()
             }
             Self::Users => {
-                let users = ask!(caller, UsersClient.list_users(ListUsersRequest::default()))?.users;
+                let users = mdm_read!(caller, UsersClient.list_users(ListUsersRequest::default()))?.users;
                 users.iter().map(user_row).collect()
             }
             Self::Keys => {
-                let keys = ask!(caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
+                let keys = mdm_read!(caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
                 keys.iter().map(key_row).collect()
             }
             Self::PlacementGroups => {
-                let groups = ask!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
+                let groups = mdm_read!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
                 let servers = servers_of_devices(&reading);
                 groups.iter().map(|group| pg_row(group, &servers, &reading)).collect()
             }
-            Self::Schedules => ask!(caller, SnapshotsClient.list_schedules(list))?
+            Self::Schedules => mdm_read!(caller, SnapshotsClient.list_schedules(list))?
                 .schedules
                 .into_iter()
                 .map(snapshot_schedules::row)
                 .collect(),
             Self::Limits => {
-                let limits = ask!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
+                let limits = mdm_read!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
                 limits.iter().map(limit_row).collect()
             }
             Self::Tokens => {
                 let request = ListTokensRequest { limit: MAX_TOKENS, ..Default::default() };
-                let reply = ask!(caller, TokensClient.list(request))?;
+                let reply = mdm_read!(caller, TokensClient.list(request))?;
                 reply.tokens.iter().map(|token| token_row(token, reply.log_time_ms, &reading)).collect()
             }
             Self::RefusedTokens => {
-                let reply = ask!(caller, RefusedTokensClient.list(ListBadTokensRequest::default()))?;
+                let reply = mdm_read!(caller, RefusedTokensClient.list(ListBadTokensRequest::default()))?;
                 reply.rows.iter().map(|row| refused_token_row(row, reply.log_time_ms, &reading)).collect()
             }
         };

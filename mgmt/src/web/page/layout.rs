@@ -16,10 +16,10 @@ use crate::{
     },
 };
 
-/// A page's own part.
+/// A page's content, without the common frame.
 pub(crate) struct Page<'a> {
     pub(crate) title: &'a str,
-    /// The address that the menu marks.
+    /// The path of the highlighted menu entry.
     pub(crate) menu_path: &'a str,
     pub(crate) body: Markup,
 }

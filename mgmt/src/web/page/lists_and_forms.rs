@@ -18,7 +18,7 @@ use super::{
     overview::alert_cards,
 };
 use crate::{
-    cluster::{ask, explain, is_logged_out},
+    cluster::{explain, is_logged_out, mdm_read},
     login::Viewer,
     web::{
         App,
@@ -79,7 +79,7 @@ pub(crate) async fn list(
 
 /// Renders the integrity check of the token audit log. It verifies the whole log, so automatic refreshes skip it.
 async fn audit(viewer: &Viewer) -> Markup {
-    let reply = match ask!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+    let reply = match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
         Ok(reply) => reply,
         Err(error) => return html! { p.notice.bad { (explain(&error)) } },
     };
@@ -160,7 +160,7 @@ fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &s
     }
 }
 
-/// The status that fits a refusal.
+/// Returns the HTTP status for an action's error.
 pub(crate) fn status_of(refusal: &ActionError) -> StatusCode {
     match refusal {
         ActionError::InvalidValue(_) => StatusCode::BAD_REQUEST,

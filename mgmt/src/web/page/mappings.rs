@@ -1,11 +1,11 @@
-//! Which clients a volume is mapped to, and which volumes a client has, with the limits of each: part of the pages of both.
+//! The mappings section of a volume's or client's page, with the limits of each mapping.
 
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{Access, ListRequest, Mapping, admin_client::AdminClient};
 
 use crate::{
-    cluster::{ClusterPoll, ask},
+    cluster::{ClusterPoll, mdm_read},
     formatting,
     login::Viewer,
     web::{
@@ -30,7 +30,7 @@ pub(crate) async fn section(
         _ => return None,
     };
     let request = ListRequest { stale: false, name: wanted.to_owned() };
-    let volumes = match ask!(viewer.caller, AdminClient.list_volumes(request)) {
+    let volumes = match mdm_read!(viewer.caller, AdminClient.list_volumes(request)) {
         Ok(reply) => reply.volumes,
         Err(error) => return Some(Err(error)),
     };

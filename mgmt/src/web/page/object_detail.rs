@@ -20,7 +20,7 @@ use super::{
     why::render_explanation,
 };
 use crate::{
-    cluster::{ask, explain},
+    cluster::{explain, mdm_read},
     login::Viewer,
     web::{
         App,
@@ -47,7 +47,7 @@ pub(crate) async fn object(
     };
     let object = format!("{noun} {name}");
     let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
-    let events = ask!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
+    let events = mdm_read!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
     let known = app.monitor.view().reading.clone().unwrap_or_default();
     let mappings = mappings::section(list, &name, &viewer, &known).await;
     let snapshots = if list == List::Volumes { Some(snapshots::fetch(&name, &viewer).await) } else { None };

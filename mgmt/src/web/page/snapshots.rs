@@ -5,12 +5,12 @@ use pflex_common::{clock::rfc3339, mdm::MdmError};
 use pflex_proto::pb::{SnapshotsRequest, Volume, snapshots_client::SnapshotsClient};
 
 use super::mappings::link;
-use crate::{cluster::ask, formatting, login::Viewer, web::lists::List};
+use crate::{cluster::mdm_read, formatting, login::Viewer, web::lists::List};
 
 /// Lists a volume's snapshots, newest first. They always fit into one reply.
 pub(crate) async fn fetch(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, MdmError> {
     let request = SnapshotsRequest { volume: volume.to_owned(), ..Default::default() };
-    Ok(ask!(viewer.caller, SnapshotsClient.list(request))?.snapshots.into_iter().rev().collect())
+    Ok(mdm_read!(viewer.caller, SnapshotsClient.list(request))?.snapshots.into_iter().rev().collect())
 }
 
 pub(crate) fn table(snapshots: Vec<Volume>) -> Markup {

@@ -1,4 +1,4 @@
-//! A small chart of what was measured, drawn here as SVG: pages load nothing from elsewhere. Pure.
+//! Renders a metric chart as inline SVG, so that pages load no external resources. Pure.
 
 use std::fmt::Write as _;
 

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::layout::{self, Page};
 use crate::{
-    cluster::{ask, explain},
+    cluster::{explain, mdm_read},
     formatting,
     login::Viewer,
     web::{
@@ -73,7 +73,7 @@ pub(crate) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
 /// Fetches and renders the cluster's explanation of an object.
 pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
     let request = WhyRequest { stale: false, object: object.to_owned() };
-    let explanations = ask!(viewer.caller, InsightClient.why(request))?.explanations;
+    let explanations = mdm_read!(viewer.caller, InsightClient.why(request))?.explanations;
     let since = |cause: &Cause| {
         html! {
             @if cause.at_ms > 0 { " " span.hint { (table::time(cause.at_ms))} }

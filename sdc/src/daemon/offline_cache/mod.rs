@@ -9,14 +9,14 @@
 //! - A token may still be valid: it was requested less than its lifetime ago by CLOCK_BOOTTIME. The servers check
 //!   expiry by log time.
 //! - The boot number is in the range of the registration that the files name, even after failed starts that never read
-//!   them (see `state`).
+//!   them (see `state_file`).
 //!
 //! The process registers as soon as an MDM answers. Either it gets a higher boot number, or another process has
 //! registered meanwhile; only one of them gets tokens, and the other exits. Files removed by hand and put back within a
 //! minute cannot be detected, so doing that to a directory in use is unsafe.
 //!
-//! Each file: magic `PFLEXKPT`, version (u32), CRC32C of what follows (u32), length of the JSON (u32), the JSON, and in the
-//! map's file a `pflex.ClusterMap` as protobuf. Little endian. Replaced whole, at most twice a second.
+//! Each file: magic `PFLEXKPT`, version (u32), CRC32C of what follows (u32), length of the JSON (u32), the JSON, and in
+//! the map's file a `pflex.ClusterMap` as protobuf. Little endian. Replaced whole, at most twice a second.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -56,10 +56,10 @@ fn a_killed_process_resumes_its_identity_while_a_token_is_valid() {
         let cache = start(dir.path(), at(seconds)).unwrap_or_else(|why| panic!("{why}"));
         assert_eq!((cache.owner.process, cache.owner.sdc, cache.map.volumes.len()), (process, SDC.0, 1));
         let tokens: Vec<_> = cache.tokens().map(|token| (token.volume, token.signed)).collect();
-        assert_eq!(tokens, [(VolumeId(1), vec![9, 9])], "of the mapped volume alone");
+        assert_eq!(tokens, [(VolumeId(1), vec![9, 9])], "only the mapped volume's token is cached");
     }
     assert!(matches!(start(dir.path(), at(160)), Err(CacheError::Expired(_))));
-    assert!(matches!(start(dir.path(), at(100)), Err(CacheError::Missing)), "what is refused is removed");
+    assert!(matches!(start(dir.path(), at(100)), Err(CacheError::Missing)), "a refused cache is removed");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_damaged_newer_or_world_readable_cache_is_refused() {
         let (dir, _) = killed_process();
         durable_file::replace_private(&dir.path().join(TOKENS), &whole[..at_byte]).unwrap();
         let why = start(dir.path(), at(101)).err().unwrap();
-        assert!(matches!(why, CacheError::Damaged { .. }), "cut at {at_byte}: {why}");
+        assert!(matches!(why, CacheError::Damaged { .. }), "truncated at {at_byte}: {why}");
     }
     use std::os::unix::fs::PermissionsExt as _;
     let (dir, _) = killed_process();

@@ -1,8 +1,8 @@
 //! The link to one device: at most one connection, opened on demand, and the sessions on it.
 //!
 //! One task owns all state ([`task`]). Requests reach it through a bounded channel, and each completes exactly once,
-//! with a reply or an [`AttemptError`]. The protocol logic is in [`state_machine`], which does no I/O. The link never resends a
-//! request: retries are up to the caller, which knows about route and token changes.
+//! with a reply or an [`AttemptError`]. The protocol logic is in [`state_machine`], which does no I/O. The link never
+//! resends a request: retries are up to the caller, which knows about route and token changes.
 
 mod state_machine;
 mod task;

@@ -420,8 +420,8 @@ impl LinkState {
     fn session_opened(&mut self, request_id: u64, message: &SessionOpened, now: Instant) {
         // An abandoned `OpenSession` is not in the table; the session that it opened stays unused.
         let Some(volume) = self.opening_of(request_id) else { return };
-        let session = self.sessions.get_mut(&volume).expect("just found");
-        let opening = session.opening.take().expect("just found");
+        let session = self.sessions.get_mut(&volume).expect("`opening_of` found this session");
+        let opening = session.opening.take().expect("`opening_of` found this pending open");
         let sequence =
             session.opened.as_ref().filter(|opened| opened.id == message.session).map_or(0, |opened| opened.sequence);
         session.opened = Some(ActiveSession {

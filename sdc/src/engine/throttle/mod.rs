@@ -116,7 +116,7 @@ impl Throttle {
         };
         let began = Instant::now();
         self.delayed.fetch_add(1, Ordering::Relaxed);
-        // The sender is dropped unsent only when `place` is dropped, so this cannot fail.
+        // The sender is dropped unsent only with the `QueueGuard`, so this cannot fail.
         let _ = passed.await;
         drop(place);
         self.delayed_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);

@@ -246,13 +246,13 @@ mod tests {
         shares(&mut queue, &[KIB], &[4], 10_000);
         queue.enqueue(Lane(7), cost_of(KIB), 7);
         let passed: Vec<_> = (0..2).map(|_| queue.pop_due(queue.next_at().unwrap()).unwrap()).collect();
-        assert!(passed.contains(&7), "its turn comes at once: {passed:?}");
+        assert!(passed.contains(&7), "an idle lane is served at once: {passed:?}");
         for _ in 0..100 {
             queue.enqueue(Lane(7), cost_of(KIB), 7);
             queue.enqueue(Lane(0), cost_of(KIB), 0);
         }
         let sevens = (0..100).filter(|_| queue.pop_due(queue.next_at().unwrap()) == Some(7)).count();
-        assert!((45..=55).contains(&sevens), "and it does not make up for the past: {sevens} of 100");
+        assert!((45..=55).contains(&sevens), "an idle lane gains no credit: {sevens} of 100");
     }
 
     #[test]

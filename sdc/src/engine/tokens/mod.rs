@@ -2,8 +2,8 @@
 //!
 //! In lease mode a token covers any IO until it expires, so authorisation is off the IO path: IO never waits as long as
 //! the MDM answers once in 45 s (S21). The client does not track expiry: the SDS decides, and its refusal triggers a
-//! renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens sessions, and each
-//! operation requests its own token ([`per_io`]).
+//! renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens sessions,
+//! and each operation requests its own token ([`per_io`]).
 
 pub mod per_io;
 mod renewal_schedule;
@@ -287,7 +287,7 @@ mod tests {
         }
 
         async fn issue_for(&self, _plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
-            anyhow::bail!("not asked here")
+            anyhow::bail!("this test requests no per-io tokens")
         }
     }
 
@@ -307,7 +307,7 @@ mod tests {
         let age = start.elapsed();
         assert!(age > Duration::from_secs(12) && age < Duration::from_secs(23), "{age:?}");
         // Let the token age: one that is refused right after it was issued is replaced only after a backoff
-        // (`schedule`).
+        // (`renewal_schedule`).
         tokio::time::sleep(Duration::from_secs(11)).await;
         let age = start.elapsed();
         let _newer = auth.request_newer(2);
@@ -328,7 +328,7 @@ mod tests {
             }
 
             async fn issue_for(&self, _plans: &[Plan]) -> anyhow::Result<Vec<TokenResult>> {
-                anyhow::bail!("not asked here")
+                anyhow::bail!("this test requests no per-io tokens")
             }
         }
         let (keeper, asked) = (Arc::new(TokenKeeper::default()), Arc::new(Mutex::default()));
@@ -348,8 +348,8 @@ mod tests {
         task.await.unwrap();
         let asked = asked.lock().unwrap();
         let count = |volume| asked.iter().filter(|asked| **asked == volume).count();
-        assert_eq!(count(VolumeId(2)), 1, "nobody refused this one");
+        assert_eq!(count(VolumeId(2)), 1, "this token was not refused");
         assert!((4..15).contains(&count(VolumeId(1))), "{}", count(VolumeId(1)));
-        assert!(good.request_newer(0).has_changed().unwrap(), "a newer one than was refused is there already");
+        assert!(good.request_newer(0).has_changed().unwrap(), "a token newer than the refused one already exists");
     }
 }

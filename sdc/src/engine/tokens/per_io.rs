@@ -145,8 +145,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queued_requests_are_batched_and_each_gets_its_own_result() {
-        let (desk, asked) = (Arc::new(PerIoTokenQueue::default()), Arc::new(StdMutex::default()));
-        let (served, source) = (Arc::clone(&desk), SlowSource(Duration::from_secs(1), Arc::clone(&asked)));
+        let (desk, batch_sizes) = (Arc::new(PerIoTokenQueue::default()), Arc::new(StdMutex::default()));
+        let (served, source) = (Arc::clone(&desk), SlowSource(Duration::from_secs(1), Arc::clone(&batch_sizes)));
         let serving = tokio::spawn(async move { served.serve(&source).await });
         let first = desk.token(plan(2));
         let given_up = tokio::time::timeout(Duration::from_millis(500), desk.token(plan(4)));
@@ -159,21 +159,21 @@ mod tests {
         for (operation, answer) in (5_u64..100).zip(rest) {
             assert_eq!(answer, if operation % 2 == 1 { Err("odd".into()) } else { Ok(vec![operation as u8]) });
         }
-        let asked = asked.lock().unwrap().clone();
-        assert_eq!(asked.last(), Some(&95), "{asked:?}: all that waited, without who gave up");
+        let batch_sizes = batch_sizes.lock().unwrap().clone();
+        assert_eq!(batch_sizes.last(), Some(&95), "{batch_sizes:?}: all queued requests except the cancelled ones");
         serving.abort();
     }
 
     #[tokio::test(start_paused = true)]
     async fn refused_requests_reach_the_mdm_at_most_every_50_ms() {
-        let (desk, asked) = (PerIoTokenQueue::default(), Arc::new(StdMutex::default()));
-        let source = SlowSource(Duration::from_millis(1), Arc::clone(&asked));
+        let (desk, batch_sizes) = (PerIoTokenQueue::default(), Arc::new(StdMutex::default()));
+        let source = SlowSource(Duration::from_millis(1), Arc::clone(&batch_sizes));
         let insisting = async { while desk.token(plan(1)).await.is_err() {} };
         let second = tokio::time::timeout(Duration::from_secs(1), async {
             tokio::join!(insisting, desk.serve(&source));
         });
         assert!(second.await.is_err());
-        let asked = asked.lock().unwrap().len();
-        assert!((10..=20).contains(&asked), "{asked} requests");
+        let requests = batch_sizes.lock().unwrap().len();
+        assert!((10..=20).contains(&requests), "{requests} requests");
     }
 }

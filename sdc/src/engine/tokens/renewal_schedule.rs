@@ -146,7 +146,7 @@ mod tests {
             refused.schedule_replacement(BAD, late, RANDOM);
         }
         again.extend(refused.due(late));
-        assert_eq!(again, [BAD, GOOD], "5 s before its renewal the other goes along");
+        assert_eq!(again, [BAD, GOOD], "a volume that is due within 5 s joins the request");
         schedule = two_volumes().0;
         let early = schedule.next_due().unwrap() - COALESCE_WINDOW - Duration::from_millis(1);
         schedule.schedule_replacement(BAD, early, RANDOM);
@@ -173,7 +173,7 @@ mod tests {
                 schedule.record_issued(volume, now, RANDOM);
             }
         }
-        assert!(asked < 60, "{asked} requests in two minutes; each 100 ms it would be 1,200");
+        assert!(asked < 60, "{asked} requests in two minutes; without backoff there would be 1,200");
         assert!(longest <= MAX_BACKOFF);
         // Once a token has lasted `HEALTHY_AFTER`, a refusal triggers an immediate renewal again.
         let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), HEALTHY_AFTER);
@@ -189,7 +189,7 @@ mod tests {
         assert!(first > start && first <= start + INITIAL_BACKOFF);
         assert_eq!(schedule.due(first), [BAD]);
         schedule.schedule_replacement(BAD, start, RANDOM);
-        assert_eq!(schedule.next_due(), Some(first), "an IO that waits for it changes nothing");
+        assert_eq!(schedule.next_due(), Some(first), "waiting IO does not shorten the backoff");
         schedule.record_issued(BAD, first, RANDOM);
         assert_eq!(schedule.entries[&BAD].backoff, Duration::ZERO);
     }

@@ -87,7 +87,8 @@ impl Backoff {
         self.started.get_or_insert(at);
     }
 
-    /// Returns immediately for the first `MAX_IMMEDIATE_RETRIES` calls, and backs off after that. Fails past the deadline.
+    /// Returns immediately for the first `MAX_IMMEDIATE_RETRIES` calls, and backs off after that. Fails past the
+    /// deadline.
     pub(super) async fn retry_now(&mut self, why: &impl Display) -> Result<(), IoError> {
         self.immediate_retries += 1;
         let pause = if self.immediate_retries > MAX_IMMEDIATE_RETRIES { self.next_pause() } else { Duration::ZERO };
@@ -180,11 +181,11 @@ mod tests {
         let mut backoff = Backoff::new(10 * second);
         backoff.retry_now(&"no server answers").await.unwrap();
         tokio::time::advance(4 * second).await;
-        assert!(!backoff.is_grace_over(3 * second, 1), "the first server that answers may not have heard yet");
+        assert!(!backoff.is_grace_over(3 * second, 1), "the first server that answers may have a stale map");
         tokio::time::advance(2 * second).await;
         assert!(!backoff.is_grace_over(3 * second, 2));
         tokio::time::advance(second).await;
-        assert!(!backoff.is_grace_over(3 * second, 1), "no leader has said yet what is allowed now");
+        assert!(!backoff.is_grace_over(3 * second, 1), "the refusal is not final before a newer token was tried");
         assert!(backoff.is_grace_over(3 * second, 2));
     }
 

@@ -28,18 +28,18 @@ pub(super) async fn extents(volume: &Volume, range: ByteRange, max: usize) -> Re
     let deadline = Instant::now() + volume.engine.timeouts.io_deadline;
     let answers = stream::iter(parts.map(|part| query_part(volume, part, deadline))).buffered(MAX_CONCURRENT_QUERIES);
     pin_mut!(answers);
-    let (mut extents, mut told) = (Extents::new(max), 0);
+    let (mut extents, mut covered) = (Extents::new(max), 0);
     loop {
         match timeout_at(deadline, answers.next()).await {
             Ok(Some(answer)) => {
                 let (part, reply) = answer?;
                 append_extents(&mut extents, part, reply.as_ref());
-                told += u64::from(part.length);
+                covered += u64::from(part.length);
             }
             Ok(None) => break,
             Err(_elapsed) => {
-                debug!(volume = %volume.id(), told, length, "block status timed out; reporting the rest as data");
-                extents.push(ExtentState::Data, length - told);
+                debug!(volume = %volume.id(), covered, length, "block status timed out; reporting the rest as data");
+                extents.push(ExtentState::Data, length - covered);
                 break;
             }
         }

@@ -1,8 +1,8 @@
 //! A volume of the cluster as a block device.
 //!
 //! Each part of a read or write goes through the same retry loop ([`Volume::attempt`]): find the primary, send,
-//! classify the error, back off, retry. A write also locks its range in the ledger; see [`write`]. Block status is
-//! queried chunk by chunk; see [`block_status`].
+//! classify the error, back off, retry. A write also locks its range in the write tracker; see [`write`]. Block status
+//! is queried chunk by chunk; see [`block_status`].
 //!
 //! The unit of atomicity is a 4 KiB block: the primary updates a block atomically, as seen by all clients. A write that
 //! spans blocks or chunks is not atomic. Overlapping writes of this process are serialised as a whole, but another
@@ -406,7 +406,7 @@ pub trait AdmissionControl: Send + Sync + 'static {
     fn admit(&self, bytes: u64) -> impl Future<Output = Result<(), IoError>> + Send;
 }
 
-/// A [`AdmissionControl`] that admits every request immediately.
+/// An [`AdmissionControl`] that admits every request immediately.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmitAll;
 

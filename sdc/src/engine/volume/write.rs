@@ -1,9 +1,9 @@
 //! The life cycle of a write, from admission until no part of it can still execute (S7, S9).
 //!
 //! A write that was sent but abandoned (its client disconnected, or the deadline passed) may still execute. It keeps
-//! its range locked in the ledger until it is fenced, so that it cannot overwrite a newer, acknowledged write. It is
-//! fenced once a newer session is open at the device that it was sent to, or once its placement group has a newer epoch
-//! (a request names its epoch, and a primary in another epoch refuses it).
+//! its range locked in the write tracker until it is fenced, so that it cannot overwrite a newer, acknowledged write.
+//! It is fenced once a newer session is open at the device that it was sent to, or once its placement group has a newer
+//! epoch (a request names its epoch, and a primary in another epoch refuses it).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,11 +29,11 @@ use crate::{
 /// Pause between attempts to fence.
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A write's range lock in the ledger of its volume. Released when the last part has finished.
+/// A write's range lock in the write tracker of its volume. Released when the last part has finished.
 #[derive(Debug)]
 pub(super) struct RangeLock {
     volume: Arc<Volume>,
-    /// The key of the ledger entry: the first id assigned on entry.
+    /// The key of the write tracker entry: the first id assigned on entry.
     key: OperationId,
     /// The operation id of the first part; the other parts are numbered consecutively.
     first: OperationId,
@@ -48,7 +48,7 @@ impl RangeLock {
     ///
     /// # Errors
     /// If the deadline passes first, because an earlier write could not be fenced. This write was never sent, so it
-    /// leaves the ledger immediately.
+    /// leaves the write tracker immediately.
     pub(super) async fn enter(
         volume: Arc<Volume>,
         range: ByteRange,
@@ -61,7 +61,7 @@ impl RangeLock {
             Self { volume, key, first: key, parts: AtomicUsize::new(parts), was_deferred: AtomicBool::new(false) };
         let Some(turn) = admission.unblocked else { return Ok((Arc::new(ticket), allowed)) };
         let started = Instant::now();
-        // Only the timeout can fail: the sender lives as long as this ticket's ledger entry.
+        // Only the timeout can fail: the sender lives as long as this write's entry in the tracker.
         if tokio::time::timeout(allowed, turn).await.is_err() {
             return Err(IoError::Failed(format!(
                 "IO timed out after {}: blocked by an earlier write of the same bytes that may still execute",

@@ -28,8 +28,8 @@ use crate::{
 };
 
 impl<G: AdmissionControl> VolumeBackend<G> {
-    /// Zeroes a range by punching holes. Like [`Self::change`], but skips chunks that are already zeros, queried in
-    /// batches.
+    /// Zeroes a range by punching holes. Like [`Self::write_parts`], but skips chunks that are already zeros, queried
+    /// in batches.
     pub(super) async fn zero(
         &self,
         range: ByteRange,

@@ -163,7 +163,8 @@ impl Volume {
     /// # Errors
     /// EIO if the deadline passes, in which case the flush can be retried, or if unflushed writes may have been lost.
     pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken) -> Result<(), IoError> {
-        // Read the dirty PGs before checking the session: `lost` cancels the session first and then clears them.
+        // Read the dirty PGs before checking the session: `handle_lost_writes` cancels the session first and then
+        // clears them.
         let dirty_pg = lock(&self.unflushed.dirty).all();
         if session.is_cancelled() {
             return Err(IoError::Failed("unflushed writes may have been lost; reconnect to the export".to_owned()));
@@ -282,11 +283,11 @@ mod tests {
         let mut dirty = DirtyPgs::from_marks(&VolatilityIds::from([(pg(3), VolatilityId(7))]));
         assert!(dirty.acknowledge(pg(1), VolatilityId(1)) && dirty.acknowledge(pg(2), VolatilityId(1)));
         let flush = dirty.all();
-        assert_eq!(flush.len(), 3, "what an earlier process left is owed");
+        assert_eq!(flush.len(), 3, "an earlier process's marks count as dirty");
         assert!(dirty.acknowledge(pg(2), VolatilityId(1)));
         flush.iter().for_each(|(pg, dirty_pg)| dirty.mark_clean(*pg, *dirty_pg));
         assert_eq!(dirty.all().iter().map(|(pg, _)| *pg).collect::<Vec<_>>(), [pg(2)]);
-        assert!(!dirty.acknowledge(pg(2), VolatilityId(2)), "its memory is another one than the write's before");
-        assert!(dirty.acknowledge(pg(1), VolatilityId(2)), "nothing was owed there");
+        assert!(!dirty.acknowledge(pg(2), VolatilityId(2)), "the volatility id differs from that of the earlier write");
+        assert!(dirty.acknowledge(pg(1), VolatilityId(2)), "that PG had no unflushed writes");
     }
 }

@@ -313,7 +313,11 @@ fn set_meta_context_ignores_the_wildcard_and_without_queries_selects_none() {
 fn set_meta_context_selects_by_exact_name_with_an_id() {
     let mut dialogue = structured();
     let received = dialogue.ask(option::SET_META_CONTEXT, &meta_data(DEMO, &["base:allocation", "base:allocation"]));
-    assert_eq!(contexts(&received), [(BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned())], "once, each id is unique");
+    assert_eq!(
+        contexts(&received),
+        [(BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned())],
+        "each context is selected once, with a unique id"
+    );
     dialogue.send(&option_bytes(option::GO, &go_data(DEMO, &[]))).unwrap();
     assert!(dialogue.handshake.agreed().allocation);
 }

@@ -23,9 +23,9 @@ fn bytes(kind: u16, flags: u16, offset: u64, length: u64) -> BytesMut {
 
 fn parse_on(read_only: bool, kind: u16, flags: u16, offset: u64, length: u64) -> Result<Command, ErrorCode> {
     let mut input = bytes(kind, flags, offset, length);
-    let parsed = parse(&mut input, &export(read_only), STRUCTURED).expect("in step");
+    let parsed = parse(&mut input, &export(read_only), STRUCTURED).expect("the stream stays synchronized");
     let Parsed::Request(request) = parsed else { panic!("whole") };
-    assert!(input.is_empty(), "also a refused request is taken off the input");
+    assert!(input.is_empty(), "a refused request is consumed too");
     assert_eq!(request.cookie, Cookie(7));
     request.command
 }
@@ -112,7 +112,7 @@ fn a_read_above_the_maximum_payload_is_eoverflow() {
     for (agreed, code) in [(STRUCTURED, ErrorCode::Eoverflow), (SIMPLE, ErrorCode::Einval)] {
         let mut input = bytes(command::READ, 0, 0, u64::from(MAXIMUM_PAYLOAD) + 1);
         let Ok(Parsed::Request(request)) = parse(&mut input, &large, agreed) else { panic!("whole") };
-        assert_eq!(request.command, Err(code), "EOVERFLOW is only for who knows of DF");
+        assert_eq!(request.command, Err(code), "EOVERFLOW needs structured replies");
     }
 }
 

@@ -379,8 +379,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
             assert!(asked.flags & DF == 0 || answer.chunks.len() <= 1, "DF: one content chunk at most");
         }
         if asked.kind == BLOCK_STATUS && answer.error == 0 {
-            let told: Vec<_> = answer.chunks.iter().map(context_of).collect();
-            assert_eq!(told, self.contexts, "one status chunk for each context");
+            let contexts: Vec<_> = answer.chunks.iter().map(context_of).collect();
+            assert_eq!(contexts, self.contexts, "one status chunk for each context");
             let extents = answer.extents();
             assert!(!extents.is_empty() && extents.iter().all(|(length, _)| *length > 0));
             let before_last: u64 = extents[..extents.len() - 1].iter().map(|(length, _)| length).sum();

@@ -1,8 +1,8 @@
 //! Adds devices while the server runs. The configuration is reread, and each entry that is not yet in service is
 //! opened, registered and served, as at startup. A refused device is reported, and the others keep serving.
 //!
-//! Incomplete devices are added the same way once they are complete again or may be reinitialised (`incomplete`). So is
-//! a disk that was missing or busy, once it is available.
+//! Incomplete devices are added the same way once they are complete again or may be reinitialised (`missing_data`). So
+//! is a disk that was missing or busy, once it is available.
 //!
 //! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
 //! alongside it.
@@ -253,7 +253,7 @@ impl HotAdd<'_> {
         let handle = common.start(id, open)?;
         feeds.spawn(feed_maps(Arc::clone(self.server), handle.clone(), self.watcher.clone()));
         // There is no await between starting the thread and this line, so shutdown always finds the device in the
-        // roster.
+        // inventory.
         self.server.inventory.add(handle, &path);
         self.to_reinitialize.remove(&opened_uuid);
         self.entries.retain(|entry| entry.path != path);

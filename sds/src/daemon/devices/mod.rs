@@ -1,5 +1,5 @@
 //! Opens the configured devices, formatting new ones. A refused device is reported and left untouched while the others
-//! serve. Devices that have lost acknowledged data are handled in `incomplete`.
+//! serve. Devices that have lost acknowledged data are handled in `missing_data`.
 
 pub(super) mod hot_add;
 pub(super) mod inventory;
@@ -262,7 +262,10 @@ pub(super) fn open_one(
     }
     if !is_block && raw_disk::is_among_device_nodes(&device.path) {
         let path = device.path.display();
-        tracing::warn!(%path, "the device is a file in RAM, not a disk, and is lost at the next reboot; drain and remove it");
+        tracing::warn!(
+            %path,
+            "the device is a file in RAM, not a disk, and is lost at the next reboot; drain and remove it"
+        );
     }
     // Only warn about an existing thin-provisioned device: it was created by a release without this check, or on
     // purpose.
@@ -429,7 +432,7 @@ mod tests {
         }
         let (_, report) = open(&device, &meta).unwrap();
         assert!(!report.reinitialized);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "device and journal, nothing else");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the data file and the journal exist");
     }
 
     #[test]
@@ -476,7 +479,7 @@ mod tests {
         let config = config(dir.path(), devices.to_vec());
         std::fs::create_dir(&config.data_dir).unwrap();
         let alone = SdsConfig { devices: devices[..1].to_vec(), ..config.clone() };
-        assert!(without_data_dir(&alone, &BTreeSet::new()).is_none(), "a new server makes one");
+        assert!(without_data_dir(&alone, &BTreeSet::new()).is_none(), "a new server creates the database");
         let mut all = open_all(&alone, &open_context(1)).await.unwrap();
         all.open[0].store.mark_registered(DeviceId(3)).unwrap();
         let uuid = all.open[0].opened.superblock.uuid;
@@ -485,12 +488,15 @@ mod tests {
 
         let aside = dir.path().join("aside");
         std::fs::rename(&config.data_dir, &aside).unwrap();
-        let (cluster, refused) = without_data_dir(&config, &BTreeSet::new()).expect("it is missed");
+        let (cluster, refused) = without_data_dir(&config, &BTreeSet::new()).expect("the missing database is detected");
         assert_eq!((cluster, refused.open.len(), refused.meta.is_some()), (open_context(1).cluster, 0, false));
         assert_eq!(refused.refused.iter().map(|device| device.incomplete).collect::<Vec<_>>(), [Some(uuid), None]);
         assert!(refused.refused.iter().all(|device| device.why.contains("sds_local.db is missing")));
-        assert!(!config.data_dir.exists() && !devices[1].path.exists(), "nothing is made");
-        assert!(without_data_dir(&config, &BTreeSet::from([uuid])).is_none(), "what nobody needs begins anew");
+        assert!(!config.data_dir.exists() && !devices[1].path.exists(), "nothing is created");
+        assert!(
+            without_data_dir(&config, &BTreeSet::from([uuid])).is_none(),
+            "devices whose data is not needed are reinitialized"
+        );
 
         // Another server's directory: its database must be closed again, so that the correct one can replace it.
         std::fs::create_dir(&config.data_dir).unwrap();
@@ -521,7 +527,7 @@ mod tests {
         assert_eq!(paths, [&config.devices[0].path, &config.devices[2].path]);
         assert_eq!(some.refused[0].file.path, config.devices[1].path);
         assert!(some.refused[0].why.contains("is refused: "), "{}", some.refused[0].why);
-        assert!(std::fs::read(&config.devices[1].path).unwrap() == garbage, "it is left as it is");
+        assert!(std::fs::read(&config.devices[1].path).unwrap() == garbage, "the refused device is untouched");
         drop(some);
         for device in &config.devices {
             std::fs::write(&device.path, &garbage).unwrap();

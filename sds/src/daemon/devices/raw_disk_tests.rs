@@ -105,12 +105,12 @@ fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
 
     // Simulates the backup partition table in the last sector.
     disk.write(DISK_BYTES - 100, &[1]);
-    assert!(disk.open().is_err(), "somebody's data");
+    assert!(disk.open().is_err(), "a disk with data is not formatted");
     disk.write(DISK_BYTES - 100, &[0]);
     let (store, report) = disk.open().unwrap();
     assert!(!report.reinitialized && store.stats().units_total > 100);
     drop(store);
-    assert_eq!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid, "it is formatted once");
+    assert_eq!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid, "the disk is formatted only once");
 
     // The documented way to reuse a disk.
     disk.tool("blkdiscard --force --zeroout --length 4MiB");
@@ -179,7 +179,7 @@ fn a_disk_that_another_program_holds_is_refused_until_it_is_released() {
     let mounted = File::options().read(true).custom_flags(libc::O_EXCL).open(&disk.entry.path).unwrap();
     let refused = RefusedDevice::new(disk.entry.clone(), &disk.open().map(drop).unwrap_err());
     assert!(refused.busy && !refused.has_become_available(), "{refused:?}");
-    assert!(is_blank(&disk.entry.path).unwrap(), "it is not formatted");
+    assert!(is_blank(&disk.entry.path).unwrap(), "the disk is not formatted");
     drop(mounted);
 
     let release_0_3 = disk.file();

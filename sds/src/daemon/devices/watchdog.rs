@@ -2,9 +2,9 @@
 //! device would otherwise look healthy forever, because another thread sends the heartbeats.
 //!
 //! The event loop counts its iterations, at least one every 50 ms. It never waits for disk IO, so a slow disk does not
-//! stop it. A device becomes unhealthy only after [`HANG_TIMEOUT`] without an iteration, continuously observed: if the watchdog
-//! was itself paused (a stopped process, a suspended machine), it starts over. The device is healthy again once its
-//! loop resumes.
+//! stop it. A device becomes unhealthy only after [`HANG_TIMEOUT`] without an iteration, continuously observed: if the
+//! watchdog was itself paused (a stopped process, a suspended machine), it starts over. The device is healthy again
+//! once its loop resumes.
 
 use std::{
     collections::BTreeMap,
@@ -90,8 +90,8 @@ mod tests {
         let mut hung = (60_000..70_000).step_by(500).map(|ms| (ms, watchdog.check(at(ms), iterations)));
         let (first, _) = hung.find(|(_, hung)| hung.is_some()).unwrap();
         assert!((63_500..65_500).contains(&first), "{first}");
-        assert!(hung.all(|(_, hung)| hung.is_some()), "for as long as it lasts");
-        assert_eq!(watchdog.check(at(70_000), iterations + 1), None, "it turns again");
+        assert!(hung.all(|(_, hung)| hung.is_some()), "the hang is reported while it lasts");
+        assert_eq!(watchdog.check(at(70_000), iterations + 1), None, "the loop has resumed");
     }
 
     #[tokio::test]

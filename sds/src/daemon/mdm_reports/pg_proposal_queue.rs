@@ -102,14 +102,22 @@ mod tests {
             assert_eq!(proposals.handle(asked), []);
         }
         assert!(!proposals.has_only_joins());
-        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(9), member(2))), [], "others' are others'");
+        assert_eq!(
+            proposals.handle(ProposalRequest::Withdraw(DeviceId(9), member(2))),
+            [],
+            "other devices' proposals are not withdrawn"
+        );
         let mut gone = proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(2)));
         gone.sort();
         assert_eq!(gone, [(pg(1), Epoch(5)), (pg(3), Epoch(5))]);
         assert_eq!(proposals.mark_sent().len(), 2);
         // No answer came.
-        assert_eq!(proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))), [], "it may have committed");
-        assert_eq!(proposals.mark_sent().len(), 2, "and is put again");
+        assert_eq!(
+            proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))),
+            [],
+            "a sent proposal may have committed"
+        );
+        assert_eq!(proposals.mark_sent().len(), 2, "the proposal is sent again");
         // The same PG's next proposal has not been sent, so it can be withdrawn.
         assert_eq!(proposals.handle(proposal(2, 6, ProposalReason::JoinerSynced(member(3)))), []);
         assert_eq!(proposals.handle(proposal(2, 5, ProposalReason::Activation)), []);

@@ -101,7 +101,7 @@ mod tests {
         }
         assert_eq!(waiting.0.len(), MAX_SOURCES + 1);
         let all: u64 = waiting.0.values().map(|source| source.forged).sum();
-        assert_eq!(all, 5 + 10_000, "each is counted somewhere");
+        assert_eq!(all, 5 + 10_000, "no count is dropped");
         assert_eq!(waiting.0[&(0, String::new())].forged, 10_000 - MAX_SOURCES as u64);
     }
 }

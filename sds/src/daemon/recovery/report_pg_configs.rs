@@ -1,7 +1,7 @@
 //! Reports this server's PG configurations to the MDM after a restore from backup, before it registers (S19).
 //!
-//! Each device reports the newest configuration that it acted in for each PG, in parts of [`PGS_PER_PART`]. The report counts
-//! once its last part has arrived. If a reply is missing, the report starts over; the MDM uses the newest.
+//! Each device reports the newest configuration that it acted in for each PG, in parts of [`PGS_PER_PART`]. The report
+//! counts once its last part has arrived. If a reply is missing, the report starts over; the MDM uses the newest.
 
 use std::time::Duration;
 

@@ -27,7 +27,7 @@ fn reads_return_what_was_written(device: &dyn Device) {
     run(device, Op::Write { offset, data: vec![Bytes::from(vec![7; 10_000])] }).expect("a write succeeds");
     assert_eq!(read_blocking(device, offset, 10_000).expect("a read succeeds"), vec![7; 10_000], "before the sync");
     run(device, Op::Sync).expect("a sync succeeds");
-    assert_eq!(read_blocking(device, offset + 9_999, 1).expect("a read succeeds")[0], 7, "after it");
+    assert_eq!(read_blocking(device, offset + 9_999, 1).expect("a read succeeds")[0], 7, "after the sync");
     let mut buffer = [0; 16];
     if device.try_read(offset, &mut buffer) {
         assert_eq!(buffer, [7; 16], "a read without waiting returns the same");
@@ -56,7 +56,7 @@ fn batched_writes_land_at_their_offsets(device: &dyn Device) {
     }
     let outside = vec![(base, vec![Bytes::from_static(b"x")]), (device.capacity(), vec![Bytes::from_static(b"x")])];
     assert!(matches!(run(device, Op::WriteMany { writes: outside }), Err(DeviceError::OutOfRange { .. })));
-    assert_eq!(read_blocking(device, base, 1).expect("a read succeeds")[0], 2, "nothing of it was done");
+    assert_eq!(read_blocking(device, base, 1).expect("a read succeeds")[0], 2, "no part of the batch was written");
 }
 
 fn allocation_changes_no_byte(device: &dyn Device) {
@@ -73,13 +73,13 @@ fn durable_writes_keep_their_order(device: &dyn Device) {
         let data = AlignedBuffer::padded(&[number; ALIGNMENT]);
         let done = Box::new(move |outcome: crate::device::Outcome| {
             outcome.expect("a durable write succeeds");
-            sender.send(number).expect("the test listens");
+            sender.send(number).expect("the receiver is alive");
         });
         device.submit(Op::WriteDurable { offset: 8192, data }, done);
     }
     drop(sender);
     assert_eq!(receiver.iter().collect::<Vec<_>>(), (0..50).collect::<Vec<_>>(), "in the order of submission");
-    assert_eq!(read_blocking(device, 8192, 1).expect("a read succeeds")[0], 49, "the last one stands");
+    assert_eq!(read_blocking(device, 8192, 1).expect("a read succeeds")[0], 49, "the last write wins");
 }
 
 fn out_of_range_io_is_rejected(device: &dyn Device) {
@@ -97,13 +97,13 @@ fn many_operations_complete_once_each(device: &Arc<dyn Device>) {
     for number in 0..200_u64 {
         let sender = sender.clone();
         let op = Op::Write { offset: base + number * 4096, data: vec![Bytes::from(vec![number as u8; 4096])] };
-        device.submit(op, Box::new(move |outcome| sender.send(outcome.is_ok()).expect("the test listens")));
+        device.submit(op, Box::new(move |outcome| sender.send(outcome.is_ok()).expect("the receiver is alive")));
     }
     drop(sender);
     assert_eq!(receiver.iter().filter(|done| *done).count(), 200);
     for number in 0..200_u64 {
         let bytes = read_blocking(device.as_ref(), base + number * 4096, 4096).expect("a read succeeds");
-        assert!(bytes.iter().all(|byte| *byte == number as u8), "write {number} is whole");
+        assert!(bytes.iter().all(|byte| *byte == number as u8), "write {number} is complete");
     }
 }
 
@@ -163,7 +163,7 @@ mod tests {
         let device: Arc<dyn Device> = Arc::new(FileDevice::create(&config, 1 << 20, 8 << 20, false).unwrap());
         check(&device);
         let error = FileDevice::open(&config).map(drop).unwrap_err();
-        assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock, "a second owner is kept out");
+        assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock, "a second open is refused");
         let one = FileConfig { path: directory.path().join("single"), journal_path: None, sparse: false };
         let device: Arc<dyn Device> = Arc::new(FileDevice::create(&one, 1 << 20, 8 << 20, true).unwrap());
         check(&device);
@@ -183,7 +183,7 @@ mod tests {
         assert!(run(faulty.as_ref(), Op::Sync).is_err());
         run(faulty.as_ref(), Op::Sync).unwrap();
         faulty.inject(Fault { kind: OpKind::Read, after: 0, within: Some(0..10), effect: FaultEffect::FlipBit });
-        assert_eq!(read_blocking(faulty.as_ref(), 4096, 1).unwrap()[0], 0, "elsewhere nothing happens");
+        assert_eq!(read_blocking(faulty.as_ref(), 4096, 1).unwrap()[0], 0, "other ranges are unchanged");
         assert_eq!(read_blocking(faulty.as_ref(), 0, 1).unwrap()[0], 1);
     }
 

@@ -3,8 +3,8 @@
 //! A task on that thread owns the ring. It submits all pending reads with one system call and runs the completions
 //! itself, so no other thread is woken. All other operations go to the thread pools of the [`FileDevice`].
 //!
-//! Journal writes stay out of the ring, where they were only a few per cent faster. A write there outlives a killed process, and its
-//! submission can block the data thread on a file system's journal.
+//! Journal writes stay out of the ring, where they were only a few per cent faster. A write there outlives a killed
+//! process, and its submission can block the data thread on a file system's journal.
 
 mod queue;
 #[cfg(test)]

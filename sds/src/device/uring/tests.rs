@@ -66,7 +66,7 @@ async fn a_flood_of_uncached_reads_overflows_to_the_threads_and_outlives_the_han
     let reads: Vec<_> =
         (0..count).map(|n| submit(&*device, Op::Read { offset: FRONT + n * 512, length: 512 })).collect();
     drop(device);
-    FileDevice::open(&config).expect("reads that are under way do not hold the lock");
+    FileDevice::open(&config).expect("in-flight reads do not hold the lock");
     for (number, read) in (0..).zip(reads) {
         let (outcome, here) = read.await.unwrap();
         assert!(matches!(outcome, Ok(Done::Read(bytes)) if bytes == sector(number)), "read {number}");

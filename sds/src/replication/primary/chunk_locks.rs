@@ -1,4 +1,4 @@
-//! Per-chunk locks ("holds") that make writes wait before they are ordered. A chunk is locked during its resync (S10),
+//! Per-chunk locks that make writes wait before they are ordered. A chunk is locked during its resync (S10),
 //! a read-modify-write (S15), a space reservation (S4), a block or scrub repair (S13), and while too many of its blocks
 //! are in flight across several layers (L9).
 //!

@@ -1,8 +1,8 @@
 //! The primary role: orders, replicates, commits and acknowledges writes, and serves reads.
 //!
-//! This file has the epoch's lifecycle and handles the other replicas' messages. `ordering` is the write path, `reads`
-//! the read path, `reconcile` opens the epoch, `join` resyncs a joiner, `holds` locks chunks, and `membership` proposes
-//! configuration changes.
+//! This file has the epoch's lifecycle and handles the other replicas' messages. `write_path` and `read_path` serve
+//! clients, `reconcile_replicas` opens the epoch, `chunk_locks` makes writes wait, `membership_changes` proposes
+//! configurations, and `rebuild::resync_source` resyncs a joiner.
 
 pub(super) mod chunk_locks;
 pub(super) mod in_flight_writes;
@@ -220,7 +220,7 @@ impl<D: Clone> Primary<D> {
     /// joiner has been proposed, because it then counts until the outcome is known (S3).
     pub(super) fn drop_joiner(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, stall: Option<ResyncStall>) {
         let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
-        if proposed && !base.injected.is(Bug::JoinerNotAwaited) || base.injected.is(Bug::KeepSilentJoiner) {
+        if proposed && !base.injected.is(Bug::JoinerNotAwaited) || base.injected.is(Bug::KeepUnresponsiveJoiner) {
             return;
         }
         let Some(resync) = self.resync.take() else { return };

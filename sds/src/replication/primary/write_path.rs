@@ -104,7 +104,7 @@ impl<D: Clone> Primary<D> {
         version: Version,
         fua: bool,
     ) {
-        if !fua || version.sequence <= base.committed || base.injected.is(Bug::AnswerFuaWhenHeld) {
+        if !fua || version.sequence <= base.committed || base.injected.is(Bug::AckFuaFromMemory) {
             return reply_written(base, cx, request, version);
         }
         if !self.durability.wait(version.sequence, request, Waiter::Fua(version)) {
@@ -122,7 +122,7 @@ impl<D: Clone> Primary<D> {
             return cx.emit(flushed(flush.request, flush.volatility));
         }
         let present = base.config.as_ref().map(|config| config.volatility).unwrap_or_default();
-        if flush.volatility != present && !base.injected.is(Bug::FlushOfOtherMemory) {
+        if flush.volatility != present && !base.injected.is(Bug::FlushWithOldVolatility) {
             return cx.refuse(flush.request, PgRejection::LostMemory { named: flush.volatility, present });
         }
         if !self.durability.wait(base.last, flush.request, Waiter::Flush) {
@@ -354,7 +354,7 @@ impl<D: Clone> Primary<D> {
         let (secondaries, join) = (&self.secondaries, &self.resync);
         let elsewhere = |sequence| {
             let secondaries = secondaries.iter().all(|secondary| secondary.has_durable(sequence));
-            (secondaries || base.injected.is(Bug::FlushHereAlone))
+            (secondaries || base.injected.is(Bug::FlushPrimaryOnly))
                 && join.as_ref().is_none_or(|join| join.stream.has_durable(sequence))
         };
         if let Some(reached) = self.durability.advance(base.durable, elsewhere) {

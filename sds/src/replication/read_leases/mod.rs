@@ -148,7 +148,8 @@ mod tests {
         let (a, b) = (member(1, 1), member(2, 1));
         let (mut holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
         let request = holder.request(at(10_000), b);
-        let grant = granter.grant(at(10_500), &request, vec![(PG, Epoch(5))]).expect("addressed to it");
+        let grant =
+            granter.grant(at(10_500), &request, vec![(PG, Epoch(5))]).expect("the request names this incarnation");
         holder.on_grant(at(11_000), grant);
         assert!(holder.holds(at(12_999), b, PG, Epoch(5)));
         assert!(!holder.holds(at(13_000), b, PG, Epoch(5)));
@@ -159,14 +160,16 @@ mod tests {
     fn a_grant_for_another_epoch_or_incarnation_is_invalid() {
         let (a, b) = (member(1, 1), member(2, 1));
         let (mut holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
-        let grant = granter.grant(at(1), &holder.request(at(0), b), vec![(PG, Epoch(6))]).expect("addressed to it");
+        let grant = granter
+            .grant(at(1), &holder.request(at(0), b), vec![(PG, Epoch(6))])
+            .expect("the request names this incarnation");
         holder.on_grant(at(2), grant.clone());
         assert!(!holder.holds(at(3), b, PG, Epoch(5)), "the granter knows a newer epoch");
-        assert!(!holder.holds(at(3), member(2, 2), PG, Epoch(6)), "granted by an earlier life");
+        assert!(!holder.holds(at(3), member(2, 2), PG, Epoch(6)), "granted by an earlier incarnation");
         assert!(granter.grant(at(4), &holder.request(at(4), member(2, 2)), vec![]).is_none());
         let mut reborn = Leases::new(member(1, 2), at(3));
         reborn.on_grant(at(4), grant);
-        assert!(!reborn.holds(at(4), b, PG, Epoch(6)), "granted to an earlier life");
+        assert!(!reborn.holds(at(4), b, PG, Epoch(6)), "granted to an earlier incarnation");
     }
 
     #[test]
@@ -175,7 +178,9 @@ mod tests {
         let (holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
         assert!(granter.mark_dead(a.device, a.incarnation) && !granter.mark_dead(a.device, a.incarnation));
         assert!(granter.is_dead(a) && granter.is_dead(member(1, 2)) && !granter.is_dead(member(1, 4)));
-        granter.grant(at(10), &holder.request(at(10), b), vec![(PG, Epoch(5))]).expect("addressed to it");
+        granter
+            .grant(at(10), &holder.request(at(10), b), vec![(PG, Epoch(5))])
+            .expect("the request names this incarnation");
         assert!(!granter.is_dead(a) && granter.is_dead(member(1, 2)));
     }
 

@@ -1,16 +1,16 @@
 //! The primary's side of a resync (S10, S3).
 //!
-//! Both sides first list their chunks above the joiner's watermark (S25, see `joiner`). Write tracking starts when the
-//! primary requests its own list: a chunk written before that list arrives is dirty and is copied. Chunks then pass, a
-//! few at a time, through *needs sync* (writes are not forwarded), *syncing* (writes wait) and *synced* (writes are
-//! forwarded, and the joiner must acknowledge them). A chunk absent on both sides is synced. When no chunk is left and
-//! the joiner has made everything durable, the primary proposes to add it.
+//! Both sides first list their chunks above the joiner's watermark (S25, see `resync_target`). Write tracking starts
+//! when the primary requests its own list: a chunk written before that list arrives is dirty and is copied. Chunks then
+//! pass, a few at a time, through *needs sync* (writes are not forwarded), *syncing* (writes wait) and *synced* (writes
+//! are forwarded, and the joiner must acknowledge them). A chunk absent on both sides is synced. When no chunk is left
+//! and the joiner has made everything durable, the primary proposes to add it.
 //!
 //! A chunk stack with layers is pre-copied without a lock, in individually acknowledged parts. It is then locked to
 //! copy what was written meanwhile, and the version is set last.
 //!
-//! Each chunk needs a permit from the driver, which throttles resync (`crate::worker::resync_throttle`). The permit is obtained
-//! before the chunk is locked, so a write never waits for a permit.
+//! Each chunk needs a permit from the driver, which throttles resync (`crate::worker::resync_throttle`). The permit is
+//! obtained before the chunk is locked, so a write never waits for a permit.
 //!
 //! A chunk that the primary cannot read, or that the joiner has no space for, is deferred. Other chunks continue, its
 //! writes are not forwarded, and the joiner is not proposed until it is synced.

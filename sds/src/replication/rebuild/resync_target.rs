@@ -94,7 +94,7 @@ impl<D: Clone> Joiner<D> {
             }
             Body::SyncChunk { round, chunk, image } if round == self.round => self.on_chunk(base, cx, chunk, image),
             Body::Write { round, previous, committed, write } if round == self.round => {
-                if base.injected.is(Bug::MarkDuringResync) {
+                if base.injected.is(Bug::WatermarkDuringResync) {
                     base.committed = base.committed.max(committed);
                 }
                 self.on_write(base, cx, primary, previous, write);
@@ -159,7 +159,7 @@ impl<D: Clone> Joiner<D> {
         if base.failed {
             clear_failure(base, cx);
         }
-        if base.mark_volatility != base.volatility() && !base.injected.is(Bug::MarkOfOtherLineage) {
+        if base.mark_volatility != base.volatility() && !base.injected.is(Bug::IgnoreWatermarkVolatility) {
             base.committed = Sequence(0);
         }
         cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed) });

@@ -1,11 +1,11 @@
 //! Whether two replicas of a chunk have the same content, by their checksums.
 //!
-//! Equal replicas may store zeros differently. A resync of a chunk without layers compares checksums only, so a block that was
-//! written with zeros becomes a hole on the new replica. After a snapshot, a trim of that block then leaves a zero marker on the
-//! first replica and nothing on the second, and merges carry both differences into upper layers.
+//! Equal replicas may store zeros differently. A resync of a chunk without layers compares checksums only, so a block
+//! that was written with zeros becomes a hole on the new replica. After a snapshot, a trim of that block then leaves a
+//! zero marker on the first replica and nothing on the second, and merges carry both differences into upper layers.
 //!
-//! **Invariant:** zeros in a layer count, in either form, exactly where they hide other data of a lower layer (L10). Everything
-//! else must match layer by layer.
+//! **Invariant:** zeros in a layer count, in either form, exactly where they hide other data of a lower layer (L10).
+//! Everything else must match layer by layer.
 
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK};

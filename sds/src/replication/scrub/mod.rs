@@ -4,7 +4,7 @@
 //! The comparison takes no lock: a version determines the content (S4), so reports with equal versions are comparable.
 //! If a write was ordered meanwhile, the driver retries later. Errors are repaired in this order:
 //!
-//! 1. Blocks that the primary cannot read are fetched from a secondary (`repairs`).
+//! 1. Blocks that the primary cannot read are fetched from a secondary (`block_repair`).
 //! 2. A secondary that differs despite valid checksums, which should never happen, is overwritten from the primary
 //!    under the chunk lock (as in S1). This is a critical event.
 //! 3. Blocks that a secondary cannot read are sent to it. It accepts them only if they match its stored checksums.

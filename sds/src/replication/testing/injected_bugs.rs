@@ -12,7 +12,7 @@ pub(crate) enum Bug {
     /// S3: acknowledgements do not wait for a joiner.
     JoinerNotAwaited,
     /// S10: an unresponsive joiner is never dropped.
-    KeepSilentJoiner,
+    KeepUnresponsiveJoiner,
     /// S4: a secondary applies writes after a gap.
     AcceptGap,
     /// S4: writes are acknowledged when they are durable on the primary alone.
@@ -28,7 +28,7 @@ pub(crate) enum Bug {
     /// S6: a new primary does not wait for the old primary's lease to expire.
     NoLeaseWait,
     /// S6: a primary that learns of a newer epoch returns its leases before it has stepped down.
-    HandBackBeforeLeaving,
+    ReturnLeasesTooEarly,
     /// S8: a timeout counts as proof of death.
     #[cfg(test)]
     TimeoutIsProof,
@@ -45,11 +45,11 @@ pub(crate) enum Bug {
     UsePartlyDeleted,
     /// S25: a deleted replica keeps its watermark.
     #[cfg(test)]
-    KeepMarkOfDropped,
+    KeepWatermarkOfDeleted,
     /// S25: a joiner adopts the primary's watermark before its resync is complete.
-    MarkDuringResync,
+    WatermarkDuringResync,
     /// S25: a watermark is trusted regardless of its volatility id.
-    MarkOfOtherLineage,
+    IgnoreWatermarkVolatility,
     /// S13: an unreadable block is repaired from a different chunk version.
     RepairFromOtherVersion,
     /// S4: the reservations of writes that were never ordered are not released.
@@ -81,11 +81,11 @@ pub(crate) enum Bug {
     /// L14: a queued write is ordered without rechecking whether it needs a reservation.
     SkipReservation,
     /// S14: a FLUSH with an old volatility id succeeds.
-    FlushOfOtherMemory,
+    FlushWithOldVolatility,
     /// S14: a FLUSH does not wait for the secondaries' disks.
-    FlushHereAlone,
+    FlushPrimaryOnly,
     /// S14: a FUA write is answered when it is in memory.
-    AnswerFuaWhenHeld,
+    AckFuaFromMemory,
     /// S14: the persisted watermark covers writes that are only in memory.
     WatermarkOfMemory,
     /// S14: the MDM keeps the volatility id after every replica has restarted.
@@ -104,7 +104,7 @@ pub(crate) enum Bug {
     SplitKeepsRole,
 }
 
-/// The bug planted in one replica, if any.
+/// The bug injected into one replica, if any.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct InjectedBug(pub(crate) Option<Bug>);
 

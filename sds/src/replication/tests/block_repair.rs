@@ -7,12 +7,14 @@ fn unreadable_edge(harness: &mut Harness) -> Body<u64> {
     let part = Extent { offset: 100, length: 10 };
     harness.write(1, |write| (write.extent, write.merge) = (part, true));
     let out = harness.handle(Event::Merged { request: RequestId(1), merged: None });
-    let [Effect::FindUnreadable { round, extent: BLOCK, .. }] = out[..] else { panic!("it looks: {out:?}") };
+    let [Effect::FindUnreadable { round, extent: BLOCK, .. }] = out[..] else {
+        panic!("expected a search for bad blocks: {out:?}")
+    };
     let version = Some(Version { epoch: Epoch(1), sequence: Sequence(5) });
     let found = Event::UnreadableFound { round, chunk: chunk(0), version, blocks: vec![LayerBlock::in_base_layer(0)] };
     let out = harness.handle(found);
-    assert_eq!(harness.write(2, |_| {}), [], "the chunk stands still");
-    let [asked] = &sent_messages(&out)[..] else { panic!("it asks: {out:?}") };
+    assert_eq!(harness.write(2, |_| {}), [], "the chunk is locked");
+    let [asked] = &sent_messages(&out)[..] else { panic!("expected one request: {out:?}") };
     asked.clone()
 }
 
@@ -48,7 +50,7 @@ fn a_block_with_another_or_no_version_is_rejected_and_the_request_fails() {
         assert!(matches!(out[..], [Effect::Unreadable { extent: BLOCK, .. }, Effect::Merge { .. }]), "{out:?}");
         let out = harness.handle(Event::Merged { request: RequestId(1), merged: None });
         assert_eq!(answers(&out), [(1, Outcome::Refused(PgRejection::Unreadable))]);
-        assert_eq!(applied(&out), [(2, BLOCK)], "the others go on");
+        assert_eq!(applied(&out), [(2, BLOCK)], "queued writes continue");
     }
 }
 
@@ -58,7 +60,7 @@ fn a_reply_to_an_earlier_repair_does_not_mark_the_block_lost() {
     let mut harness = Harness::primary(&[2]);
     let asked = unreadable_edge(&mut harness);
     for data in [Some(76), None] {
-        assert_eq!(harness.receive(member(2), answer_to(&asked, 4, data)), [], "of before the last write");
+        assert_eq!(harness.receive(member(2), answer_to(&asked, 4, data)), [], "the reply predates the last write");
     }
     let out = harness.receive(member(2), answer_to(&asked, 5, Some(77)));
     let [Effect::Repair { extent: BLOCK, data: 77, .. }, Effect::Merge { .. }] = out[..] else { panic!("{out:?}") };
@@ -77,9 +79,9 @@ fn an_unresponsive_replica_may_still_have_the_block() {
         } else {
             harness.handle(Event::PeerDisconnected(member(2)))
         };
-        assert!(matches!(out[..], [Effect::Merge { .. }]), "nothing is said to be lost: {out:?}");
+        assert!(matches!(out[..], [Effect::Merge { .. }]), "no block is reported as lost: {out:?}");
         let out = harness.handle(Event::Merged { request: RequestId(1), merged: None });
-        assert_eq!(answers(&out), [(1, Outcome::Refused(PgRejection::Unrepaired))], "the client comes back");
+        assert_eq!(answers(&out), [(1, Outcome::Refused(PgRejection::Unrepaired))], "the client may retry");
     }
 }
 

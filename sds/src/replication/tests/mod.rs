@@ -167,7 +167,7 @@ fn a_write_is_acknowledged_when_durable_on_both_replicas() {
         Effect::Send(message) => Some(message.body.clone()),
         _ => None,
     }) else {
-        panic!("it is sent to the backup at once: {out:?}")
+        panic!("expected a write to the secondary: {out:?}")
     };
     assert!(answers(&harness.all_durable()).is_empty());
     let out = harness.receive(member(2), Body::WriteAck { round, through: Sequence(1) });
@@ -178,7 +178,7 @@ fn a_write_is_acknowledged_when_durable_on_both_replicas() {
 fn a_resend_gets_the_first_outcome_and_is_not_ordered_again() {
     let mut harness = Harness::primary(&[]);
     assert_eq!(applied(&harness.write(7, |_| {})).len(), 1);
-    assert_eq!(harness.write(7, |write| write.request = RequestId(70)), [], "it waits with the first");
+    assert_eq!(harness.write(7, |write| write.request = RequestId(70)), [], "the resend waits with the original");
     assert_eq!(answers(&harness.all_durable()), [(7, written(1)), (70, written(1))]);
     assert_eq!(answers(&harness.write(7, |write| write.request = RequestId(71))), [(71, written(1))]);
     harness.write(9, |write| write.low_water = OperationId(8));
@@ -193,7 +193,7 @@ fn nothing_is_ordered_on_a_chunk_whose_edges_are_being_merged() {
     let out = harness.write(1, |write| (write.extent, write.merge) = (part, true));
     assert!(matches!(out.as_slice(), [Effect::Merge { request: RequestId(1), extent, .. }] if *extent == part));
     assert_eq!(harness.write(2, |_| {}), [], "waits for the merge");
-    assert_eq!(applied(&harness.write(3, |write| write.chunk = chunk(1))).len(), 1, "another chunk does not");
+    assert_eq!(applied(&harness.write(3, |write| write.chunk = chunk(1))).len(), 1, "another chunk does not wait");
     let out = harness.handle(Event::Merged { request: RequestId(1), merged: Some((BLOCK, 1)) });
     assert_eq!(applied(&out), [(1, BLOCK), (2, BLOCK)]);
 }
@@ -204,7 +204,7 @@ fn a_write_without_space_is_rejected_before_it_is_ordered() {
     let out = harness.write(1, |write| write.creates_chunk = true);
     assert!(applied(&out).is_empty());
     let [Effect::Send(Message { body: Body::Reserve { round, chunk, .. }, .. })] = out.as_slice() else {
-        panic!("the backup is asked: {out:?}")
+        panic!("expected a request to the secondary: {out:?}")
     };
     let refused = Body::Reserved { round: *round, chunk: *chunk, granted: false };
     let granted = Body::Reserved { round: *round, chunk: *chunk, granted: true };
@@ -229,10 +229,12 @@ fn a_write_after_zeroing_reserves_space_again() {
         Effect::Send(Message { body: Body::Reserve { round, chunk, .. }, .. }) => Some((*round, *chunk)),
         _ => None,
     };
-    let Some((round, chunk)) = out.iter().find_map(asks) else { panic!("it is ordered without space (S4): {out:?}") };
+    let Some((round, chunk)) = out.iter().find_map(asks) else {
+        panic!("the write was ordered without a reservation (S4): {out:?}")
+    };
     let out = harness.receive(member(2), Body::Reserved { round, chunk, granted: true });
     assert_eq!(applied(&out), [(3, BLOCK), (4, BLOCK)]);
-    assert_eq!(out.iter().find_map(asks), None, "asked once");
+    assert_eq!(out.iter().find_map(asks), None, "one reservation request");
 }
 
 #[test]
@@ -252,7 +254,7 @@ fn replies_to_an_earlier_scrub_are_ignored() {
             Effect::Send(Message { body: Body::Verify { round, scrub, .. }, .. }) => Some((*round, *scrub)),
             _ => None,
         });
-        (own.expect("it reads its own copy"), secondary.expect("it asks the backup"))
+        (own.expect("the primary verifies its own replica"), secondary.expect("the secondary is asked to verify"))
     };
     let outcome = |out: &Out| {
         out.iter().find_map(|effect| match effect {
@@ -270,7 +272,7 @@ fn replies_to_an_earlier_scrub_are_ignored() {
     // First the late reply to the earlier scrub, then the current one.
     harness.receive(member(2), answer(first, sound(1, 7)));
     let out = harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: sound(2, 8) });
-    assert_eq!(outcome(&out), None, "the other copy has not answered yet");
+    assert_eq!(outcome(&out), None, "the secondary has not answered yet");
     let out = harness.receive(member(2), answer(second, sound(2, 8)));
     assert_eq!(outcome(&out), Some(ScrubOutcome::Checked(ScrubFindings::default())));
 }
@@ -298,7 +300,7 @@ fn an_unresponsive_secondary_is_removed_and_writes_complete_in_the_next_epoch() 
     assert!(out.contains(&Effect::Propose(expected)), "{out:?}");
     let mut out = harness.handle(Event::Config { config: config(2, vec![member(1)]), joiners: Vec::new() });
     out = out.into_iter().flat_map(|effect| harness.simulate_empty_peers(effect)).collect();
-    assert_eq!(answers(&out), [(1, written(1))], "under the version it was ordered with");
+    assert_eq!(answers(&out), [(1, written(1))], "the write keeps its original version");
 }
 
 #[test]
@@ -329,7 +331,7 @@ fn a_sequence_that_came_with_a_fix_is_not_used_again() {
         pg.handle(Time(1), &leases, Event::Message(message), &mut out);
     }
     assert!(out.iter().any(|effect| matches!(effect, Effect::FixChunk { .. })), "{out:?}");
-    assert_eq!(pg.status().last, Sequence(27), "the other copy may die before it opens the epoch");
+    assert_eq!(pg.status().last, Sequence(27), "the primary may die before it opens the epoch");
 }
 
 #[test]
@@ -359,11 +361,15 @@ impl Harness {
         let mut harness = Self::primary(&[]);
         harness.handle(Event::PeerConnected(member(2)));
         let out = harness.handle(Event::Config { config: config(1, vec![member(1)]), joiners: vec![member(2)] });
-        let [Body::JoinStart { round }] = sent_messages(&out)[..] else { panic!("it begins to join: {out:?}") };
+        let [Body::JoinStart { round }] = sent_messages(&out)[..] else {
+            panic!("expected the resync to start: {out:?}")
+        };
         let (highest, watermark) = (Sequence(0), Sequence(0));
         let list = Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false };
         let out = harness.receive(member(2), list);
-        let [Effect::ListVersions { round: own, .. }] = out[..] else { panic!("then the own list: {out:?}") };
+        let [Effect::ListVersions { round: own, .. }] = out[..] else {
+            panic!("expected the primary's own listing: {out:?}")
+        };
         let version = Some(Version { epoch: Epoch(1), sequence: Sequence(1) });
         let entries = [0, 1].map(|n| ChunkEntry { chunk: chunk(n), version }).to_vec();
         let out = harness.handle(Event::Listed { round: own, entries });
@@ -393,10 +399,10 @@ fn an_unreadable_chunk_blocks_no_other_and_is_retried_with_backoff() {
     assert_eq!(harness.pg.status().stall, Some(ResyncStall::Unreadable { chunk: chunk(0) }));
     assert!(
         matches!(sent_messages(&harness.read(round, 1, Some(5)))[..], [Body::SyncChunk { .. }]),
-        "the other one goes on"
+        "the other chunk is copied"
     );
     let out = harness.receive(member(2), Body::ChunkSynced { round, chunk: chunk(1) });
-    assert_eq!(sent_messages(&out), [], "it is not ready while a chunk is missing");
+    assert_eq!(sent_messages(&out), [], "the joiner is not ready while a chunk is missing");
     assert_eq!(harness.pg.status().joining, Some((member(2), Some(1))));
     // Writes continue, and are forwarded to the joiner only for synced chunks.
     assert_eq!(sent_messages(&harness.write(1, |_| {})), []);
@@ -412,7 +418,7 @@ fn an_unreadable_chunk_blocks_no_other_and_is_retried_with_backoff() {
     assert_eq!(harness.after_ms(8_000), [asks(0)]);
     harness.read(round, 0, Some(7));
     let out = harness.receive(member(2), Body::ChunkSynced { round, chunk: chunk(0) });
-    assert!(matches!(sent_messages(&out)[..], [Body::JoinEnd { .. }]), "all is there now: {out:?}");
+    assert!(matches!(sent_messages(&out)[..], [Body::JoinEnd { .. }]), "all chunks are copied: {out:?}");
     assert_eq!(harness.pg.status().stall, None);
 }
 
@@ -422,16 +428,16 @@ fn a_chunk_is_copied_when_it_is_permitted_and_writes_to_it_do_not_wait_for_that(
     harness.permits = false;
     harness.read(round, 0, None);
     harness.read(round, 1, None);
-    assert_eq!(harness.pg.resync_demand(), ResyncDemand::default(), "nothing to copy until it is tried again");
+    assert_eq!(harness.pg.resync_demand(), ResyncDemand::default(), "nothing to copy until the retry");
     assert_eq!(harness.after_ms(1000), []);
     assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 0, wants_permit: true });
     assert_eq!(applied(&harness.write(1, |_| {})).len(), 1, "ordered at once, and not sent to the joiner");
     let out = harness.handle(Event::SyncPermit);
     assert_eq!(sent_messages(&out), [Body::SumsRequest { round, chunk: chunk(0), tree: None }]);
     assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 1, wants_permit: true });
-    assert_eq!(applied(&harness.write(2, |_| {})), [], "now it waits for the copy");
+    assert_eq!(applied(&harness.write(2, |_| {})), [], "the write waits while its chunk is copied");
     let out = harness.receive(member(2), Body::Gap { round, after: Sequence(0) });
-    assert_eq!(applied(&out).len(), 1, "and not for a copy that is not made: {out:?}");
+    assert_eq!(applied(&out).len(), 1, "the write continues when the copy is deferred: {out:?}");
     assert_eq!(harness.pg.resync_demand(), ResyncDemand::default());
 }
 
@@ -485,7 +491,7 @@ fn a_full_joiner_says_so_before_it_changes_anything() {
     let out = harness.handle(Event::Reserved { chunk: chunk(0), granted: true });
     assert!(matches!(out[..], [Effect::MarkUnsynced { .. }]), "{out:?}");
     let again = harness.receive(member(2), Body::JoinStart { round: Round(2) });
-    assert!(again.contains(&Effect::ReleaseReservations), "an attempt that ended keeps no space: {again:?}");
+    assert!(again.contains(&Effect::ReleaseReservations), "an ended attempt keeps no reservation: {again:?}");
 }
 
 #[test]
@@ -499,13 +505,15 @@ fn unused_reservations_are_released_once_all_replicas_have_replied() {
         out.iter().filter_map(round).collect::<Vec<_>>()
     };
     let asked = reserve(&harness.write(1, |write| write.creates_chunk = true));
-    let [(two, in_two), (three, in_three)] = asked[..] else { panic!("both are asked: {asked:?}") };
+    let [(two, in_two), (three, in_three)] = asked[..] else {
+        panic!("expected a request to each secondary: {asked:?}")
+    };
     let answer = |round, granted| Body::Reserved { round, chunk: chunk(0), granted };
     assert_eq!(answers(&harness.receive(two, answer(in_two, false))).len(), 1, "refused");
     let released = |out: &Out| {
         out.iter().filter(|effect| matches!(effect, Effect::Send(Message { body: Body::Unreserve { .. }, .. }))).count()
     };
-    assert_eq!(released(&harness.handle(Event::Tick { jitter: 0 })), 0, "the other answer is under way");
+    assert_eq!(released(&harness.handle(Event::Tick { jitter: 0 })), 0, "the other reply is in flight");
     harness.receive(three, answer(in_three, true));
     assert_eq!(released(&harness.handle(Event::Tick { jitter: 0 })), 2);
     assert_eq!(released(&harness.handle(Event::Tick { jitter: 0 })), 0, "once");
@@ -529,6 +537,6 @@ fn a_secondary_releases_unneeded_reservations() {
     assert_eq!(
         secondary.receive(member(2), Body::Unreserve { round: Round(0), chunk: chunk(0) }),
         [],
-        "of an earlier attempt"
+        "the message is from an earlier round"
     );
 }

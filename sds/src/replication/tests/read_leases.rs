@@ -11,7 +11,9 @@ fn lease_requests(held: bool) -> usize {
     if held {
         let request = harness.leases.request(harness.now, member(2));
         let mut granter = Leases::new(member(2), Time(0));
-        let grant = granter.grant(harness.now, &request, vec![(PgId::default(), Epoch(1))]).expect("it is asked");
+        let grant = granter
+            .grant(harness.now, &request, vec![(PgId::default(), Epoch(1))])
+            .expect("the secondary gets a request");
         harness.leases.on_grant(harness.now, grant);
     }
     let mut out = harness.handle(Event::Config { config: config(1, vec![member(1), member(2)]), joiners: Vec::new() });

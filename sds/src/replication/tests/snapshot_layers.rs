@@ -41,16 +41,22 @@ fn each_write_reserves_on_every_replica_and_waits_for_no_other_write() {
     let needs_room = |write: &mut ClientWrite<u64>| (write.head, write.creates_chunk) = (head.clone(), true);
     let (first, second) =
         (reservation_requests(&harness.write(1, needs_room)), reservation_requests(&harness.write(2, needs_room)));
-    let ([one], [two]) = (&first.0[..], &second.0[..]) else { panic!("the own store is asked like any other") };
-    let ([(_, first)], [(round, second)]) = (&first.1[..], &second.1[..]) else { panic!("and the other copy") };
+    let ([one], [two]) = (&first.0[..], &second.0[..]) else { panic!("expected one local request per write") };
+    let ([(_, first)], [(round, second)]) = (&first.1[..], &second.1[..]) else {
+        panic!("expected a request to the secondary")
+    };
     assert!(one == first && two == second && one != two);
-    assert_eq!(applied(&harness.write(3, |write| write.head = head.clone())).len(), 1, "its blocks are there");
+    assert_eq!(
+        applied(&harness.write(3, |write| write.head = head.clone())).len(),
+        1,
+        "allocated blocks need no reservation"
+    );
     assert_eq!(harness.handle(Event::BlocksReserved { reservation: *two, granted: true }), []);
     let out = harness.receive(member(2), Body::BlocksReserved { round: *round, reservation: *two, granted: true });
     assert_eq!(applied(&out), [(2, BLOCK)]);
     let given_back = out.iter().position(|effect| matches!(effect, Effect::ReleaseBlocks { blocks: Some(1) }));
     let is_applied = out.iter().position(|effect| matches!(effect, Effect::Apply { .. }));
-    assert!(given_back.is_some_and(|at| Some(at + 1) == is_applied), "it takes its promise with it: {out:?}");
+    assert!(given_back.is_some_and(|at| Some(at + 1) == is_applied), "the write carries its reservation: {out:?}");
     // The local store rejects the first write. The secondary's reservation is released on the next tick.
     let out = harness.handle(Event::BlocksReserved { reservation: *one, granted: false });
     assert_eq!(answers(&out), [(1, Outcome::Refused(PgRejection::NoSpace { device: DeviceId(1) }))]);
@@ -90,7 +96,7 @@ fn a_secondary_keeps_a_reservation_until_the_primary_releases_it() {
     let out = secondary.receive(member(2), reserve(1));
     assert!(
         matches!(sent_messages(&out)[..], [Body::BlocksReserved { granted: true, .. }]),
-        "asked again, promised once"
+        "a duplicate request reserves nothing more"
     );
     assert_eq!(out.len(), 1);
     // Reservation 2 is released immediately, reservation 3 once the store has replied.
@@ -99,7 +105,7 @@ fn a_secondary_keeps_a_reservation_until_the_primary_releases_it() {
     let out = secondary.handle(Event::BlocksReserved { reservation: ReservationId(3), granted: true });
     assert_eq!(out, [Effect::ReleaseBlocks { blocks: Some(3) }]);
     let next = Event::Config { config: config(2, vec![member(2)]), joiners: Vec::new() };
-    assert!(secondary.handle(next).contains(&Effect::ReleaseBlocks { blocks: None }), "the role is over");
+    assert!(secondary.handle(next).contains(&Effect::ReleaseBlocks { blocks: None }), "the role has ended");
 }
 
 #[test]
@@ -108,19 +114,23 @@ fn replicas_never_differ_by_more_than_1_mib_of_a_chunk_stack() {
     let mut harness = Harness::primary(&[]);
     let blocks = |first: u32, count: u32| Extent { offset: first * 4096, length: count * 4096 };
     for (operation, extent) in [(1, blocks(0, 256)), (2, blocks(0, 100))] {
-        assert_eq!(applied(&harness.write(operation, |write| write.extent = extent)).len(), 1, "one layer never does");
+        assert_eq!(
+            applied(&harness.write(operation, |write| write.extent = extent)).len(),
+            1,
+            "writes to one layer never wait"
+        );
     }
     let out = harness.write(3, |write| (write.head, write.creates_chunk) = (head.clone(), true));
     let [reservation] = reservation_requests(&out).0[..] else { panic!("{out:?}") };
     assert_eq!(
         harness.handle(Event::BlocksReserved { reservation, granted: true }),
         [],
-        "a second layer waits, and keeps its room"
+        "a write to a second layer waits and keeps its reservation"
     );
-    assert_eq!(harness.write(4, |write| write.extent = blocks(0, 256)), [], "and what comes after it");
-    assert_eq!(applied(&harness.write(5, |write| write.chunk = chunk(1))).len(), 1, "other places do not");
+    assert_eq!(harness.write(4, |write| write.extent = blocks(0, 256)), [], "later writes queue behind it");
+    assert_eq!(applied(&harness.write(5, |write| write.chunk = chunk(1))).len(), 1, "other chunk stacks do not wait");
     let out = harness.all_durable();
-    assert_eq!(applied(&out), [(3, BLOCK)], "now the other layer would be too much: {out:?}");
+    assert_eq!(applied(&out), [(3, BLOCK)], "the other layer would now exceed the limit: {out:?}");
     assert_eq!(applied(&harness.all_durable()), [(4, blocks(0, 256))]);
 }
 
@@ -147,7 +157,7 @@ impl Harness {
         self.receive(member(2), Body::Sums { round, chunk, sums });
         let image = ChunkDelta { tree: Some(Arc::clone(tree)), more, ..delta(5) };
         let out = self.handle(Event::DeltaRead { round, chunk, image: Some(image) });
-        sent_messages(&out).pop().expect("it is sent")
+        sent_messages(&out).pop().expect("the part is sent")
     }
 }
 
@@ -163,7 +173,10 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
         harness.now = harness.now.plus(limits::JOINER_TIMEOUT / 2);
         assert!(sent_messages(&harness.handle(Event::Tick { jitter: 0 })).is_empty());
         let sent = harness.part(round, &tree, operation < 70);
-        assert!(matches!(sent, Body::SyncChunk { image: ChunkDelta { more: true, .. }, .. }), "it stays unsynced");
+        assert!(
+            matches!(sent, Body::SyncChunk { image: ChunkDelta { more: true, .. }, .. }),
+            "the chunk stays unsynced"
+        );
         let out = harness.write(operation, |_| {});
         assert_eq!(
             (applied(&out).len(), sent_messages(&out)),
@@ -176,13 +189,16 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
             "the next part"
         );
     }
-    assert_eq!(harness.write(71, |_| {}), [], "now it is held");
+    assert_eq!(harness.write(71, |_| {}), [], "the chunk is now locked");
     let sent = harness.part(round, &tree, false);
-    assert!(matches!(sent, Body::SyncChunk { image: ChunkDelta { more: false, .. }, .. }), "with its version");
+    assert!(
+        matches!(sent, Body::SyncChunk { image: ChunkDelta { more: false, .. }, .. }),
+        "the last part has the version"
+    );
     let out = harness.receive(member(2), synced);
     assert!(
         matches!(sent_messages(&out)[..], [Body::Write { .. }, ..]),
-        "it has everything, and gets what comes: {out:?}"
+        "the joiner is synced and gets new writes: {out:?}"
     );
 }
 
@@ -204,7 +220,7 @@ fn a_replica_does_not_merge_layers_while_a_delta_may_be_in_flight() {
     secondary.receive(member(2), asks);
     assert!(!secondary.pg.may_merge(chunk));
     secondary.handle(Event::PeerConnected(member(2)));
-    assert!(secondary.pg.may_merge(chunk), "what a broken connection brings late is not taken");
+    assert!(secondary.pg.may_merge(chunk), "a late message from a broken connection is ignored");
 }
 
 #[test]
@@ -234,7 +250,7 @@ fn a_replica_that_diverges_too_far_is_removed_and_resynced() {
     harness.receive(member(2), Body::Sums { round, chunk: chunk(0), sums });
     let image = ChunkDelta { tree: Some(tree), more: true, ..delta(5) };
     let out = harness.handle(Event::DeltaRead { round, chunk: chunk(0), image: Some(image) });
-    assert_eq!(sent_messages(&out), [], "half of it would be neither");
+    assert_eq!(sent_messages(&out), [], "a partial fix would match neither version");
     let out = harness.handle(Event::Tick { jitter: 0 });
     let leaves =
         |effect: &Effect<u64>| matches!(effect, Effect::Propose(Proposal { in_sync, .. }) if *in_sync == [member(1)]);

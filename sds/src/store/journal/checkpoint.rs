@@ -172,7 +172,8 @@ impl Store {
         if self.checkpoint.idle {
             self.persist_watermarks();
         }
-        // Does nothing if `persist_watermarks` just committed a batch, because every batch records the journal position.
+        // Does nothing if `persist_watermarks` just committed a batch, because every batch records the journal
+        // position.
         self.record_journal_progress();
         self.advance();
     }
@@ -370,7 +371,7 @@ impl ActiveRound {
 }
 
 /// Encodes the device row: format u8, generation u64, tail lsn u64, tail sequence u64. Format 2 appends one
-/// [`crate::store::pg_split::Sorted`] (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
+/// `PoolSplit` (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
 pub(crate) fn device_row(generation: u64, tail: Position, sorted: &PoolSplits) -> Vec<u8> {
     let mut end = Vec::new();
     let mut out = vec![sorted.encode(&mut end)];
@@ -386,7 +387,7 @@ pub(crate) const fn persisted(pg: &pg_state::Pg) -> &pg_state::Operations {
     &pg.durable
 }
 
-/// Test variant, with a planted bug that the crash test must find.
+/// Test variant, with an injected bug that the crash test must detect.
 #[cfg(test)]
 pub(crate) fn persisted(pg: &pg_state::Pg) -> &pg_state::Operations {
     if crate::store::tests::is_planted(crate::store::tests::Bug::PersistVisibleOperations) {

@@ -6,9 +6,9 @@
 //! operations, low-water marks; then the data of all runs, unless `placed` says that it was written directly to the
 //! data area.
 //!
-//! A record that changes layers above 0 has `HAS_UPPER_LAYERS` set in its kind, and three more counted lists before the data: runs
-//! (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from u32, into
-//! u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
+//! A record that changes layers above 0 has `HAS_UPPER_LAYERS` set in its kind, and three more counted lists before the
+//! data: runs (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from
+//! u32, into u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
 
 use bytes::Bytes;
 use pflex_proto::{

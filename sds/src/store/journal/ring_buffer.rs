@@ -8,7 +8,7 @@
 //! A group is a 128-byte header, the records, and zero padding to a whole block. Header, little-endian: magic 8, header
 //! crc u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
 //! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, count of durable
-//! `sds_local.db` batches u64 (see `note`; 0 in earlier releases), zeros.
+//! `sds_local.db` batches u64 (see `rollback_detection`; 0 in earlier releases), zeros.
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -319,12 +319,12 @@ mod tests {
         let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
         let mut block: Vec<u8> = bytes.collect();
         block.resize(ALIGNMENT, 0);
-        let header = Header::decode(&block, DeviceUuid::from_bytes([2; 16]), 1).expect("it is sound");
+        let header = Header::decode(&block, DeviceUuid::from_bytes([2; 16]), 1).expect("the header is valid");
         assert_eq!(header.at, Position { lsn: 8192, sequence: 7 });
         assert_eq!(
             (header.incarnation, header.records, header.first_record, header.batches),
             (Incarnation(3), 2, 9, 0)
         );
-        assert_eq!(header.encode(), block[..HEADER_BYTES], "and an earlier release reads what is written now");
+        assert_eq!(header.encode(), block[..HEADER_BYTES], "the encoding is unchanged");
     }
 }

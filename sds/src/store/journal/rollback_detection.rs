@@ -1,17 +1,17 @@
 //! Rollback detection between a device's journal and `sds_local.db`. Each records the other's progress, which reveals
 //! that one of them was restored from a snapshot or lost writes that its disk had acknowledged.
 //!
-//! Every metadata batch includes a progress record (`ProgressRecord`): the batch's number and the newest durable journal group.
-//! While the journal is being written and no other batch is committed, a progress record is committed on its own about
-//! once a second. Every journal group's header records how many batches were durable when it was written, at no extra
-//! cost.
+//! Every metadata batch includes a progress record (`ProgressRecord`): the batch's number and the newest durable
+//! journal group. While the journal is being written and no other batch is committed, a progress record is committed on
+//! its own about once a second. Every journal group's header records how many batches were durable when it was written,
+//! at no extra cost.
 //!
 //! So at open the journal must reach the group in the progress record, and no journal header may count more batches
 //! than that record. Two losses go undetected: journal groups since the last progress record (about one second), and
 //! batches after the last journal group.
 //!
-//! Row in `progress`: format u8, generation u64, batches u64, journal group u64. A device of an earlier release has no row
-//! and a batch count of zero in its journal, so both checks pass.
+//! Row in `progress`: format u8, generation u64, batches u64, journal group u64. A device of an earlier release has no
+//! row and a batch count of zero in its journal, so both checks pass.
 
 use std::sync::{
     Arc,

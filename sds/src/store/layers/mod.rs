@@ -1,8 +1,8 @@
 //! The layers above 0 of a chunk stack (one MiB of a volume tree). Chunks of volumes without snapshots have none.
 //!
-//! Layer 0 has its own unit, with block b at position b. Each block of another layer has a *block slot* (`BlockSlot`) in a
-//! packed unit, which holds blocks of many chunk stacks. So a block changed after a snapshot takes 4 KiB, and merging
-//! layers moves no data.
+//! Layer 0 has its own unit, with block b at position b. Each block of another layer has a *block slot* (`BlockSlot`)
+//! in a packed unit, which holds blocks of many chunk stacks. So a block changed after a snapshot takes 4 KiB, and
+//! merging layers moves no data.
 //!
 //! For each block a layer has data, a zero marker, or no entry. Zero markers are kept only over data of a lower layer
 //! (L10); elsewhere no entry reads the same. A block gets its slot when its write is ordered, as a chunk gets its unit.
@@ -53,7 +53,7 @@ pub(super) struct BlockMapping {
     pub(super) at: u8,
 }
 
-const _: () = assert!(size_of::<BlockMapping>() == 12, "there may be 256 million of them for a TiB");
+const _: () = assert!(size_of::<BlockMapping>() == 12, "a TiB may have 256 million mappings, so they must stay small");
 
 impl BlockMapping {
     pub(super) const fn slot(&self) -> BlockSlot {
@@ -69,8 +69,8 @@ pub(super) struct Layer {
     pub(super) zeroed: BlockSet,
     /// The blocks with data, sorted by block index.
     mappings: Vec<BlockMapping>,
-    /// Has the [`filter_bit`] of every block in `mappings`, and possibly more. Lets a read skip most layers without a cache
-    /// miss for each list. Fits in the struct's padding.
+    /// Has the [`filter_bit`] of every block in `mappings`, and possibly more. Lets a read skip most layers without a
+    /// cache miss for each list. Fits in the struct's padding.
     filter: u32,
 }
 

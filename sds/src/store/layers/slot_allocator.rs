@@ -1,6 +1,6 @@
 //! Slot allocator for packed units, which hold blocks of many chunk stacks (see `layers`).
 //!
-//! Mostly free units can be chosen for compaction: their slots are not allocated any more, and `compact` relocates
+//! Mostly free units can be chosen for compaction: their slots are not allocated any more, and `compaction` relocates
 //! their remaining blocks.
 
 use std::collections::BTreeMap;
@@ -103,7 +103,8 @@ impl SlotAllocator {
         Some(slot)
     }
 
-    /// Allocates `count` contiguous slots in one of the last `SEARCH_UNITS` units. Returns an empty list if none has them.
+    /// Allocates `count` contiguous slots in one of the last `SEARCH_UNITS` units. Returns an empty list if none has
+    /// them.
     pub(crate) fn allocate_contiguous(&mut self, count: usize) -> Vec<BlockSlot> {
         let found = self.free.iter_mut().rev().take(SEARCH_UNITS).find_map(|(unit, free)| {
             let mut length = 0;
@@ -123,7 +124,7 @@ impl SlotAllocator {
         positions.map(|at| BlockSlot { unit, at: at as u8 }).collect()
     }
 
-    /// Like `take`, but returns `None` if all free slots are reserved.
+    /// Like `allocate`, but returns `None` if all free slots are reserved.
     pub(crate) fn allocate_unreserved(&mut self) -> Option<BlockSlot> {
         if self.unreserved() > 0 { self.allocate() } else { None }
     }
@@ -149,8 +150,9 @@ impl SlotAllocator {
         whole
     }
 
-    /// Chooses up to `limit` of the emptiest units to be emptied, among those with at least `min_free` free positions, as far as
-    /// the other units have space for their blocks. Replaces the previous choice. Returns how many were chosen.
+    /// Chooses up to `limit` of the emptiest units to be emptied, among those with at least `min_free` free positions,
+    /// as far as the other units have space for their blocks. Replaces the previous choice. Returns how many were
+    /// chosen.
     pub(crate) fn select_for_compaction(&mut self, limit: usize, min_free: usize) -> usize {
         for (unit, free) in std::mem::take(&mut self.emptying) {
             self.count += free.len();

@@ -24,7 +24,8 @@ pub enum Table {
     Chunks,
     /// One row for each placement group: its newest configuration (S19).
     Configs,
-    /// One progress record for each device (see `note`), and one row for each volume tree with layers (L13).
+    /// One progress record for each device (see `journal::rollback_detection`), and one row for each volume tree with
+    /// layers (L13).
     Notes,
 }
 

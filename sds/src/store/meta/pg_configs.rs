@@ -82,8 +82,8 @@ impl Store {
         self.commit(batch, done);
     }
 
-    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede the
-    /// removal of the PG's data, so that a partial replica never claims membership (S19).
+    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede
+    /// the removal of the PG's data, so that a partial replica never claims membership (S19).
     pub fn delete_config(&self, pg: PgId, done: Committed) {
         let batch = Batch { rows: vec![(Table::Configs, row_key(pg), None)] };
         self.commit(batch, done);

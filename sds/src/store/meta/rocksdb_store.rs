@@ -2,7 +2,8 @@
 //! can name extra column families at open.
 //!
 //! One thread writes all batches with the WAL synced, so that the data thread never waits for a disk. Batches commit in
-//! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left untouched.
+//! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left
+//! untouched.
 
 use std::{
     path::Path,

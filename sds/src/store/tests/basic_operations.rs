@@ -20,7 +20,7 @@ fn a_full_device_refuses_new_chunks_before_anything_changes_and_takes_overwrites
     assert!(matches!(error, ApplyError::NoSpace { .. }), "{error}");
     assert_eq!((store.chunk(chunk(3)), store.find_operation(pg(0), CLIENT, OperationId(9))), (None, None));
     assert!(!store.reserve(pg(0), chunk(3), 0));
-    assert!(store.reserve(pg(0), chunk(0), 0), "it has its unit");
+    assert!(store.reserve(pg(0), chunk(0), 0), "the chunk already has a unit");
     for sequence in 10..20 {
         store.apply(write(pg(0), chunk(0), sequence, run(0, 256, sequence as u32))).unwrap();
     }
@@ -39,8 +39,8 @@ fn a_full_device_refuses_new_chunks_before_anything_changes_and_takes_overwrites
 fn spare_units_are_only_for_writes_that_may_use_them() {
     let (_, mut store) = opened(4);
     assert!(store.reserve(pg(0), chunk(0), 2) && store.reserve(pg(0), chunk(1), 2));
-    assert!(!store.reserve(pg(0), chunk(2), 2), "two are left");
-    assert!(store.reserve(pg(0), chunk(0), 2), "it has its place");
+    assert!(!store.reserve(pg(0), chunk(2), 2), "two units are left");
+    assert!(store.reserve(pg(0), chunk(0), 2), "the chunk already has a unit");
     assert!(
         store.reserve(pg(1), chunk(2), 0) && store.reserve(pg(1), chunk(3), 0) && !store.reserve(pg(1), chunk(4), 0)
     );
@@ -56,7 +56,7 @@ fn the_written_bitmap_includes_pending_changes() {
     assert!(told(&store, BlockRange::WHOLE).is_empty(), "there is no such chunk");
     store.apply(write(pg(0), chunk(0), 1, run(60, 10, 1))).unwrap();
     let all: Vec<_> = (60..70).collect();
-    assert_eq!(told(&store, BlockRange::WHOLE), all, "not durable yet, and data already");
+    assert_eq!(told(&store, BlockRange::WHOLE), all, "pending writes count as data");
     settle(&mut store);
     assert_eq!(told(&store, BlockRange::WHOLE), all);
     assert_eq!(told(&store, range(65, 100)), (65..70).collect::<Vec<_>>());
@@ -135,7 +135,7 @@ fn any_failed_write_or_flush_takes_the_device_out_of_service() {
         assert_eq!(poison.during, during);
         assert!(matches!(store.apply(write(pg(0), chunk(0), 2, run(0, 1, 3))), Err(ApplyError::Poisoned(_))));
         assert!(matches!(read_now(&mut store, chunk(0), range(0, 1)), Err(ReadError::Poisoned(_))));
-        assert!(poll_durable(&mut store).unwrap().is_empty(), "told once");
+        assert!(poll_durable(&mut store).unwrap().is_empty(), "the failure is reported once");
     }
 }
 
@@ -199,7 +199,11 @@ fn ids_are_trimmed_replaced_and_survive() {
     for _ in 0..2 {
         let opened;
         (store, opened) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
-        assert_eq!(opened.pgs[0].highest.sequence, Sequence(7), "given once, if only heard of here (S25)");
+        assert_eq!(
+            opened.pgs[0].highest.sequence,
+            Sequence(7),
+            "a sequence is never reused, even if only observed here (S25)"
+        );
         assert_eq!((store.operations(pg(0)), store.watermark(pg(0)).unwrap().0), (table.clone(), Sequence(1)));
     }
 }
@@ -254,9 +258,9 @@ fn a_chunk_that_is_trimmed_in_pieces_gives_its_space_back() {
         apply(&mut store, 120, 40, 0);
         settle(&mut store);
         poll_durable(&mut store).unwrap();
-        assert_eq!(store.stats().units_available, 4, "nothing is left of it");
+        assert_eq!(store.stats().units_available, 4, "the chunk's unit is freed");
         assert_eq!(tags(&read_now(&mut store, chunk(0), BlockRange::WHOLE).unwrap().data), [0; 256]);
-        assert!(store.chunk(chunk(0)).is_some(), "its version stays");
+        assert!(store.chunk(chunk(0)).is_some(), "the chunk keeps its version");
     }
     let (store, _) = Store::open(device, meta, CONFIG).unwrap();
     assert_eq!(store.stats().units_available, 4);
@@ -286,7 +290,7 @@ fn a_deleted_tree_is_purged_piece_by_piece_and_its_clients_are_forgotten_for_goo
     }
     store.forget_clients(|client| client == CLIENT);
     settle(&mut store);
-    assert_eq!(purged, [2, 2, 1], "and the one that is being filled stays");
+    assert_eq!(purged, [2, 2, 1], "the chunk under resync stays");
     close(store).unwrap();
     let (store, report) = Store::open(device, meta, CONFIG).unwrap();
     assert_eq!(store.versions(pg(1), None).iter().map(|entry| entry.chunk).collect::<Vec<_>>(), [chunk(7)]);
@@ -307,7 +311,7 @@ fn tombstones_are_purged_only_on_request() {
     assert!(store.forget_tombstones(pg(0), Sequence(2)).unwrap().is_some());
     settle(&mut store);
     assert!(store.versions(pg(0), None).is_empty());
-    assert!(store.find_operation(pg(0), CLIENT, OperationId(2)).is_some(), "who did it is still known");
+    assert!(store.find_operation(pg(0), CLIENT, OperationId(2)).is_some(), "the operation id is kept");
 }
 
 #[test]
@@ -341,7 +345,7 @@ fn known() -> PersistedConfig {
     }
 }
 
-/// Crashes after each step of dropping a replica and checks the result. `row_last` plants the bug of keeping the
+/// Crashes after each step of dropping a replica and checks the result. `row_last` injects the bug of keeping the
 /// configuration row while data is removed.
 fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
     let mut points = 0;
@@ -380,7 +384,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
         let (mut store, left, row) = reopened(&device, &meta);
         if row && left != 5 {
             return Err(format!(
-                "after {steps} steps {left} of 5 chunks are left, and a row that says they are a copy"
+                "after {steps} steps {left} of 5 chunks are left, but the configuration row still exists"
             ));
         }
         points += 1;
@@ -394,7 +398,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             settle(&mut store);
         }
         poll_durable(&mut store).unwrap();
-        assert_eq!(store.stats().units_available, 7, "its space is back, the other group's is not");
+        assert_eq!(store.stats().units_available, 7, "only the dropped PG's space is freed");
         drop(store);
         let (_, report) = Store::open(device, meta, CONFIG).unwrap();
         assert_eq!(report.pgs.iter().map(|group| group.pg).collect::<Vec<_>>(), [pg(1)]);
@@ -407,7 +411,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
 fn a_partly_dropped_replica_never_has_a_config_row() {
     assert!(drop_with_crashes(false).unwrap() >= 5);
     let broken = drop_with_crashes(true).unwrap_err();
-    assert!(broken.starts_with("after 1 steps 3 of 5"), "data before the row is noticed: {broken}");
+    assert!(broken.starts_with("after 1 steps 3 of 5"), "deleting data before the row is detected: {broken}");
 }
 
 /// S25: the list exchanged after a short absence covers only the chunks written meanwhile, however large the PG is.
@@ -430,7 +434,7 @@ fn after_a_short_absence_lists_are_as_long_as_what_was_written_meanwhile() {
     }
     settle(&mut store);
     let (short, full) = (store.versions(pg(0), Some(left_at)).len(), store.versions(pg(0), None).len());
-    println!("{short} entries of {full} travel");
+    println!("{short} of {full} entries are listed");
     assert_eq!((short, full), (37, CHUNKS as usize));
 }
 
@@ -448,17 +452,20 @@ fn checkpoints_are_deferred_and_run_when_the_device_is_idle() {
     while store.stats().journal_used_bytes < bytes / 2 - (1 << 20) {
         some(&mut store);
     }
-    assert_eq!(store.stats().checkpoints, 0, "they may be written again");
+    assert_eq!(store.stats().checkpoints, 0, "the checkpoint is deferred");
     store.housekeeping();
     poll_durable(&mut store).unwrap();
-    assert_eq!(store.stats().checkpoints, 0, "something was written since the last look");
+    assert_eq!(store.stats().checkpoints, 0, "the device was not idle since the last housekeeping");
     store.housekeeping();
     poll_durable(&mut store).unwrap();
-    assert!(store.stats().checkpoints > 0 && store.stats().journal_used_bytes <= bytes / 64, "it rests");
+    assert!(
+        store.stats().checkpoints > 0 && store.stats().journal_used_bytes <= bytes / 64,
+        "an idle device checkpoints"
+    );
     let rounds = store.stats().checkpoints;
     while store.stats().checkpoints == rounds {
         some(&mut store);
-        assert!(store.stats().journal_used_bytes <= bytes / 2 + (1 << 20), "half a ring is enough");
+        assert!(store.stats().journal_used_bytes <= bytes / 2 + (1 << 20), "a half-full ring starts a checkpoint");
     }
 }
 

@@ -2,7 +2,7 @@
 //! checks that each recovered chunk matches a prefix of its changes, with exactly their operation ids, and that the
 //! prefix includes everything reported durable. Data, versions and ids are compared, and so is every read in between.
 //!
-//! `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch planted bugs and
+//! `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch injected bugs and
 //! disks that acknowledge writes without persisting them.
 
 use std::{collections::BTreeMap, panic};
@@ -173,10 +173,7 @@ impl World {
                 let pgs: Vec<_> = self.store.chunks.iter().map(|(id, chunk)| (*id, chunk.pg)).collect();
                 self.pg_count = into.pg_count;
                 self.splits += 1;
-                return assert!(
-                    pgs.into_iter().all(|(id, group)| group == self.pg_of(id)),
-                    "each chunk is in its group"
-                );
+                return assert!(pgs.into_iter().all(|(id, group)| group == self.pg_of(id)), "each chunk is in its PG");
             }
             if cut == Some(step) {
                 self.crash_in_split = true;
@@ -188,7 +185,7 @@ impl World {
                 meta.step();
             }
         }
-        panic!("the doubling hangs");
+        panic!("the PG split hangs");
     }
 
     /// Completes all outstanding IO, and panics if the store hangs.
@@ -200,13 +197,13 @@ impl World {
                 return;
             }
         }
-        panic!("it hangs: {:?}", self.store.stats());
+        panic!("the store hangs: {:?}", self.store.stats());
     }
 
     fn poll(&mut self) {
         for durable in poll_durable(&mut self.store).unwrap() {
             let before = self.durable.insert(durable.pg, durable.through);
-            assert!(before < Some(durable.through), "reports only move on");
+            assert!(before < Some(durable.through), "durable tickets only increase");
         }
         let context = &mut Context::from_waker(Waker::noop());
         self.reads.retain_mut(|(read, expected, version)| match std::pin::Pin::new(read).poll(context) {
@@ -312,9 +309,9 @@ impl World {
     /// Opens what a power cut left and compares it with the model; returns which of its images each chunk has.
     pub(super) fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<(ChunkId, usize)>) {
         let before = self.store.superblock().incarnation;
-        let (mut store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("it opens");
+        let (mut store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
         assert!(!report.reinitialized);
-        assert_eq!(report.superblock.incarnation, before.next(), "each life has its own incarnation");
+        assert_eq!(report.superblock.incarnation, before.next(), "each open raises the incarnation");
         let mut entries: Vec<_> = report.pgs.iter().flat_map(|pg| pg.operations.entries.clone()).collect();
         let mut kept = Vec::new();
         for (id, history) in &self.histories {
@@ -420,16 +417,16 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
         counts = std::array::from_fn(|which| counts[which] + more[which]);
     }
     let [refused, checkpoints, sorted] = counts;
-    println!("{refused} refused for space, {checkpoints} checkpoints, {sorted} times more groups");
+    println!("{refused} refused for space, {checkpoints} checkpoints, {sorted} PG splits");
     if pflex_proto::testing::seed_from_env().is_none() {
         assert!(
             refused > 0 && checkpoints > 0 && sorted > 0,
-            "the test reaches full devices, checkpoints and doublings"
+            "the test reaches full devices, checkpoints and PG splits"
         );
     }
 }
 
-/// Asserts that some seed detects each kind of false disk acknowledgement and each planted bug.
+/// Asserts that some seed detects each kind of false disk acknowledgement and each injected bug.
 pub(super) fn assert_all_detected<T>(
     seeds: u64,
     bugs: &[Bug],
@@ -446,9 +443,9 @@ pub(super) fn assert_all_detected<T>(
         assert!(is_noticed(Some(lie)), "{lie:?}");
     }
     for bug in bugs.iter().copied() {
-        PLANTED.set(Some(bug));
+        INJECTED_BUG.set(Some(bug));
         let noticed = is_noticed(None);
-        PLANTED.set(None);
+        INJECTED_BUG.set(None);
         assert!(noticed, "{bug:?}");
     }
 }

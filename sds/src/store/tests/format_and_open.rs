@@ -108,7 +108,10 @@ fn a_registered_device_without_its_local_database_is_refused_untouched_and_serve
         assert!(why.contains("has no record of device 12") && why.contains("mounted"), "{why}");
     }
     assert_eq!(superblock_bytes(&device), before);
-    assert!(elsewhere.rows(FORMAT.uuid, Table::Devices).unwrap().is_empty(), "nothing is noted in the wrong one");
+    assert!(
+        elsewhere.rows(FORMAT.uuid, Table::Devices).unwrap().is_empty(),
+        "nothing is written to the wrong database"
+    );
     let (mut store, report) = open(&device, &meta).unwrap();
     assert!(!report.reinitialized);
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
@@ -119,7 +122,7 @@ fn an_incomplete_device_is_reinitialized_if_allowed() {
     let (device, meta) = in_use();
     let (mut store, report) = Store::open(device.clone(), MemoryMeta::new(), EMPTYING).unwrap();
     assert!(report.reinitialized && report.pgs.is_empty());
-    assert_eq!(report.superblock.device, DeviceId(12), "it is still the same device");
+    assert_eq!(report.superblock.device, DeviceId(12), "the device keeps its identity");
     assert_eq!(report.superblock.incarnation, Incarnation(2));
     assert_eq!(store.chunk(chunk(0)), None);
     store.mark_registered(DeviceId(12)).unwrap();
@@ -144,7 +147,10 @@ fn files_of_an_earlier_incarnation_are_refused_on_every_attempt() {
     }
     let emptying = StoreConfig { registered: Incarnation(2), ..EMPTYING };
     let (_, report) = Store::open(device.clone(), meta.clone(), emptying).unwrap();
-    assert!(report.reinitialized && report.superblock.incarnation == Incarnation(3), "above all that was registered");
+    assert!(
+        report.reinitialized && report.superblock.incarnation == Incarnation(3),
+        "the incarnation exceeds every registered one"
+    );
     // The last registered incarnation is accepted, and so is a later one that never registered.
     for registered in [3, 4, 4] {
         Store::open(device.clone(), meta.clone(), StoreConfig { registered: Incarnation(registered), ..CONFIG })
@@ -159,7 +165,7 @@ fn a_loss_is_reported_until_the_mdm_knows_it() {
     drop(Store::open(device.clone(), meta.clone(), EMPTYING).unwrap());
     for _crash_before_registering in 0..2 {
         let (_, report) = open(&device, &meta).unwrap();
-        assert!(report.reinitialized, "the database is this device's again, what it held is not");
+        assert!(report.reinitialized, "the loss is still reported after a reopen");
     }
     let (mut store, _) = open(&device, &meta).unwrap();
     store.mark_registered(DeviceId(12)).unwrap();
@@ -253,7 +259,7 @@ fn files_behind_the_mdm_record_are_refused_untouched() {
     let (mut store, report) = Store::open(device, meta, as_it_is).unwrap();
     assert!(
         !report.reinitialized && report.superblock.incarnation == Incarnation(41),
-        "above all that have registered"
+        "the incarnation exceeds every registered one"
     );
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
 }

@@ -18,7 +18,7 @@ fn fill(store: &mut Store, first: u64) -> u64 {
             Err(error) => panic!("chunk {index}: {error}"),
         }
     }
-    unreachable!("no device is endless")
+    unreachable!("the device never became full")
 }
 
 #[test]
@@ -35,19 +35,19 @@ fn a_device_without_space_is_full_and_goes_on_when_there_is_some() {
     poll_durable(&mut store).unwrap();
     refuse(5);
     let filled = fill(&mut store, 0);
-    assert!((128..290).contains(&filled), "what was allocated ahead, and not more: {filled}");
+    assert!((128..290).contains(&filled), "only the preallocated units are written: {filled}");
     settle(&mut store);
     let stats = store.stats();
     assert_eq!((stats.units_available, u64::from(stats.units_unbacked)), (0, 300 - filled));
     assert!(store.poison().is_none());
-    assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 2)).unwrap().data), [7, 0], "it is read");
-    assert!(!store.reserve(pg(0), chunk(999), 0), "and reserves nothing");
+    assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 2)).unwrap().data), [7, 0], "a full device serves reads");
+    assert!(!store.reserve(pg(0), chunk(999), 0), "a full device grants no reservation");
     store.apply(write(pg(0), chunk(0), 1000, run(1, 1, 8))).expect("a chunk that has its unit has all of its space");
     refuse(1);
     store.retry_preallocation();
     settle(&mut store);
     poll_durable(&mut store).unwrap();
-    assert_eq!(store.stats().units_available, 0, "asked in vain");
+    assert_eq!(store.stats().units_available, 0, "the retry fails too");
     store.retry_preallocation();
     poll_durable(&mut store).unwrap();
     assert_eq!((u64::from(store.stats().units_available), store.stats().units_unbacked), (300 - filled, 0));
@@ -99,7 +99,7 @@ async fn a_full_file_system_is_a_full_device() {
             Err(error) => panic!("chunk {index}: {error}"),
         }
         while store.stats().pending_changes > 0 {
-            store.durable().await.expect("a full file system does not end the device");
+            store.durable().await.expect("a full file system does not poison the store");
         }
     }
     assert!(refused.is_some() && written < 60, "{written} chunks of 1 MiB beside 60 MiB on 128 MiB");
@@ -118,7 +118,7 @@ async fn a_full_file_system_is_a_full_device() {
         // Polling drives the store's background work.
         let _ = tokio::time::timeout(std::time::Duration::from_millis(20), store.durable()).await;
     }
-    assert!(found, "what the ballast took is found within a minute");
+    assert!(found, "the ballast's space is available within a minute");
     while store.stats().pending_changes > 0 {
         store.durable().await.unwrap();
     }

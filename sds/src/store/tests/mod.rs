@@ -29,7 +29,7 @@ use pflex_proto::{
 use super::*;
 use crate::device::MemoryDevice;
 
-/// Bugs that can be planted into the store of the test's own thread, to show that the checkers find them.
+/// Bugs that can be injected into the store of the test's own thread, to show that the checkers detect them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
     PersistVisibleOperations,
@@ -44,11 +44,11 @@ pub(super) enum Bug {
 }
 
 thread_local! {
-    static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+    static INJECTED_BUG: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
 pub(super) fn is_planted(bug: Bug) -> bool {
-    PLANTED.get() == Some(bug)
+    INJECTED_BUG.get() == Some(bug)
 }
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);

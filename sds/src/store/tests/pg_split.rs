@@ -41,7 +41,7 @@ fn assert_chunks_in_their_pgs(store: &Store, pool: u32, count: u32) {
         assert!(found, "chunk {index} of pool {pool} is in {pg}");
     }
     let listed: usize = (0..count).map(|n| store.versions(PgId { pool: PoolId(pool), ..pg(n) }, None).len()).sum();
-    assert_eq!(listed, 24, "and nowhere else");
+    assert_eq!(listed, 24, "no chunk is in another PG");
 }
 
 #[test]
@@ -89,9 +89,9 @@ fn an_existing_child_pg_keeps_its_state() {
         let now = store.report(there).unwrap();
         assert_eq!((now.watermark, now.highest, &now.operations), (known.watermark, known.highest, &known.operations));
         let listed = store.versions(there, None);
-        assert!(listed.iter().any(|entry| entry.chunk == own), "its own chunk");
+        assert!(listed.iter().any(|entry| entry.chunk == own), "the child keeps its own chunk");
         let halves = (0..24).filter(|index| expected_pg(1, 1, *index, 4) == there);
-        assert_eq!(listed.len(), 1 + halves.count(), "and those that belong to it");
+        assert_eq!(listed.len(), 1 + halves.count(), "the child gains its chunks from the parent");
     }
 }
 
@@ -105,6 +105,6 @@ fn older_device_rows_are_readable() {
     one.extend([1, 0, 0, 0, 8, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0]);
     let known = read(&one);
     assert_eq!(known.get(PoolId(1)).map(|sorted| (sorted.into, sorted.before)), Some((into(1, 8), 77)));
-    assert_eq!(device_row(1, Position::START, &known), one, "and written the same");
+    assert_eq!(device_row(1, Position::START, &known), one, "the row is encoded unchanged");
     assert!(PoolSplits::decode(4, &mut Reader::new(&[])).is_err());
 }

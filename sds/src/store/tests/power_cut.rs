@@ -1,7 +1,7 @@
 //! Simulates a power loss at every IO boundary (submission, execution, completion), with several outcomes for unsynced
-//! data. Each resulting image is opened and compared with the model of `crash` or `layers`.
+//! data. Each resulting image is opened and compared with the model of `crash_recovery` or `snapshot_layers`.
 //!
-//! `crash` picks one image and continues from it; this test checks all of them.
+//! `crash_recovery` picks one image and continues from it; this test checks all of them.
 
 use std::sync::Arc;
 
@@ -117,14 +117,14 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
             [crash_everywhere(seed, World::new(seed, None), ACTIONS), crash_everywhere(seed, layered, LAYERED_ACTIONS)]
         });
         let Ok(opened) = opened else { panic!("PFLEX_SEED={seed} fails") };
-        println!("seed {seed}: {opened:?} images opened, those of places with layers last");
-        assert!(opened[0] > 300 && opened[1] > 30, "{opened:?} boundaries are not a life");
+        println!("seed {seed}: {opened:?} images opened, those with layers last");
+        assert!(opened[0] > 300 && opened[1] > 30, "too few IO boundaries: {opened:?}");
     }
 }
 
 #[test]
 fn cutting_everywhere_notices_lying_disks_and_planted_bugs() {
-    // Premature reuse of a unit shows only while a checkpoint is in flight; `crash` targets that case.
+    // Premature reuse of a unit shows only while a checkpoint is in flight; `crash_recovery` targets that case.
     assert_all_detected(8, &[Bug::PersistVisibleOperations, Bug::OverwriteReferenced], |seed, lie| {
         crash_everywhere(seed, World::new(seed, lie), ACTIONS)
     });

@@ -96,16 +96,16 @@ fn a_lost_committed_batch_is_detected_by_the_sync_mark() {
         let before = logs(&path);
         match LocalDb::open(&path, &[]) {
             // All batches may have reached the disk after all.
-            Ok(db) => assert!(rows(&db) >= committed, "PFLEX_SEED={seed}: something is gone unnoticed"),
+            Ok(db) => assert!(rows(&db) >= committed, "PFLEX_SEED={seed}: a lost batch was not detected"),
             Err(error) => {
                 assert!(error.message.contains("is damaged"), "PFLEX_SEED={seed}: {error}");
-                assert_eq!(logs(&path), before, "PFLEX_SEED={seed}: it is left as it is");
+                assert_eq!(logs(&path), before, "PFLEX_SEED={seed}: the database is untouched");
                 fs::remove_file(path.join("synced-up-to")).unwrap();
                 without_mark += u64::from(LocalDb::open(&path, &[]).is_ok_and(|db| rows(&db) < committed));
             }
         }
     }
-    assert!(without_mark > 0 || pflex_proto::testing::seed_from_env().is_some(), "it is the mark that notices");
+    assert!(without_mark > 0 || pflex_proto::testing::seed_from_env().is_some(), "the sync mark detects some loss");
 }
 
 /// Without the WAL check, RocksDB would loop forever on this record.

@@ -1,5 +1,5 @@
 //! If a device is older than its `sds_local.db`, or the reverse, the device is refused and both are left untouched.
-//! `crash` and `power_cut` show that a crash never triggers this check.
+//! `crash_recovery` and `power_cut` show that a crash never triggers this check.
 
 use super::*;
 use crate::device::{self, AlignedBuffer, Op, SECTORS};
@@ -13,7 +13,7 @@ fn copy((device, meta): &Disk) -> Disk {
 fn refusal(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> String {
     let before = device::read_blocking(device.as_ref(), 0, 4096).unwrap();
     let error = Store::open(device.clone(), meta.clone(), CONFIG).map(drop).unwrap_err().to_string();
-    assert_eq!(device::read_blocking(device.as_ref(), 0, 4096).unwrap(), before, "it is left as it is");
+    assert_eq!(device::read_blocking(device.as_ref(), 0, 4096).unwrap(), before, "the device is untouched");
     error
 }
 
@@ -45,7 +45,7 @@ fn a_device_that_is_older_than_its_local_database_is_refused() {
         let why = refusal(&earlier.0, &now.1);
         assert!(why.contains("ends at group 1, but sds_local.db recorded group 2"), "{why}");
         for (device, meta) in [earlier, now] {
-            Store::open(device, meta, CONFIG).expect("together they are what they were");
+            Store::open(device, meta, CONFIG).expect("a matching device and database open");
         }
     }
 }
@@ -64,7 +64,8 @@ fn the_progress_record_detects_the_rollback() {
     now.1.commit(FORMAT.uuid, forgotten, Box::new(|result| result.unwrap()));
     // This looks like a device from before progress records: journal group 1 precedes the first batch, so its batch
     // count is 0.
-    let (mut store, _) = Store::open(earlier.0, now.1, CONFIG).expect("nothing says what is missing");
+    let (mut store, _) =
+        Store::open(earlier.0, now.1, CONFIG).expect("without a progress record the rollback is not detected");
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
 }
 
@@ -84,7 +85,7 @@ fn parts_that_are_more_than_one_step_apart_do_not_belong_together() {
         drop(open().unwrap());
         let between = of(at);
         put(&before);
-        drop(open().expect("one step is what a power cut leaves"));
+        drop(open().expect("a power cut may leave the copies one step apart"));
         drop(open().unwrap());
         let now = of(at);
         put(&between);

@@ -94,7 +94,7 @@ fn assert_no_leak(store: &Store) {
     let held: usize = layers.map(|layer| layer.mappings().len()).sum();
     let units = homes + stats.units_available as usize + stats.units_reserved as usize;
     let blocks = units * usize::from(WHOLE) + held + stats.blocks_packed as usize;
-    assert_eq!(blocks, stats.units_total as usize * usize::from(WHOLE), "{stats:?}, {homes} homes, {held} blocks");
+    assert_eq!(blocks, stats.units_total as usize * usize::from(WHOLE), "{stats:?}, {homes} base units, {held} blocks");
 }
 
 impl World {
@@ -237,7 +237,7 @@ impl World {
                 let write = write(pg(0), chunk, self.sequence, run.clone());
                 let result =
                     if self.random.random() { self.store.apply(write) } else { self.store.apply_through(write, &view) };
-                assert!(!has_room || result.is_ok(), "what was promised is there");
+                assert!(!has_room || result.is_ok(), "reserved space is available");
                 result
             }
         };
@@ -305,13 +305,13 @@ impl World {
                 return;
             }
         }
-        panic!("it hangs: {:?}", self.store.stats());
+        panic!("the store hangs: {:?}", self.store.stats());
     }
 
     /// Opens the store after a power loss. Each chunk stack must match one prefix of its changes in all volumes;
     /// returns the index of each prefix.
     fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<usize>) {
-        let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).expect("it opens");
+        let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
         assert_no_leak(&store);
         let views: Vec<_> = self.volumes.iter().map(|volume| self.tree.view(volume.head)).collect();
         let mut kept = Vec::new();
@@ -324,7 +324,7 @@ impl World {
                     && views.iter().zip(&found).all(|(view, found)| image.seen(view, stack.index) == *found)
             };
             let at = images[least..].iter().rposition(|(_, image)| is_found(image));
-            kept.push(least + at.unwrap_or_else(|| panic!("place {stack}: no prefix of its changes matches")));
+            kept.push(least + at.unwrap_or_else(|| panic!("chunk stack {stack}: no prefix of its changes matches")));
         }
         (store, kept)
     }
@@ -362,7 +362,7 @@ impl World {
             };
             let before = sums(&self);
             self.store.merge_some(|_| Some(&self.tree), |_, _| false, None, 100).unwrap();
-            assert_eq!(sums(&self), before, "a copy that has merged is equal to one that has not");
+            assert_eq!(sums(&self), before, "merging does not change the checksums");
             self.drain();
             assert_eq!(sums(&self), before);
             self.store.checkpoint.request();
@@ -370,7 +370,7 @@ impl World {
             self.drain();
             assert_no_leak(&self.store);
             let layers = self.store.stats().layers;
-            assert!(layers <= STACKS * self.volumes.len() as u64, "one for each place at most: {layers}");
+            assert!(layers <= STACKS * self.volumes.len() as u64, "at most one layer per chunk stack: {layers}");
             for volume in &self.volumes {
                 let view = self.tree.view(volume.head);
                 self.device.set_manual(false);
@@ -381,7 +381,7 @@ impl World {
                 self.device.set_manual(true);
             }
         }
-        assert_eq!(self.store.stats().units_available, UNITS, "a full device gets room by deleting");
+        assert_eq!(self.store.stats().units_available, UNITS, "deleting frees space on a full device");
         [self.refused, self.merged]
     }
 }
@@ -465,7 +465,7 @@ fn deleting_a_snapshot_makes_room_for_new_chunks() {
     assert_eq!(store.merge_some(|_| Some(&tree), |_, _| false, None, 1000).unwrap(), None);
     settle(&mut store);
     poll_durable(&mut store).unwrap();
-    assert_eq!(store.stats().blocks_packed, FULL * 128, "what was covered is free for further layers at once");
+    assert_eq!(store.stats().blocks_packed, FULL * 128, "hidden blocks are free for other layers at once");
     for _sweep in 0..20 {
         let mut after = None;
         loop {
@@ -540,20 +540,20 @@ fn is_free_under_a_reader() -> bool {
     device.set_manual(true);
     while device.step(&mut ChaCha8Rng::seed_from_u64(1)) {}
     let Poll::Ready(data) = std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) else {
-        panic!("it was read");
+        panic!("the read did not succeed");
     };
     assert_eq!(tags(&data.unwrap().data), [1]);
     poll_durable(&mut store).unwrap();
-    assert_eq!(store.stats().blocks_packed, free + 1, "nobody is there any more");
+    assert_eq!(store.stats().blocks_packed, free + 1, "the read has finished");
     is_free
 }
 
 #[test]
 fn a_slot_is_not_reused_while_it_is_being_read() {
     assert!(!is_free_under_a_reader());
-    PLANTED.set(Some(Bug::SkipQuarantine));
+    INJECTED_BUG.set(Some(Bug::SkipQuarantine));
     let noticed = is_free_under_a_reader();
-    PLANTED.set(None);
+    INJECTED_BUG.set(None);
     assert!(noticed);
 }
 
@@ -579,8 +579,8 @@ fn read_after_top_down_resync() -> u32 {
 #[test]
 fn zeros_that_arrive_before_what_they_hide_still_hide_it() {
     assert_eq!(read_after_top_down_resync(), 0);
-    PLANTED.set(Some(Bug::PruneUnsynced));
+    INJECTED_BUG.set(Some(Bug::PruneUnsynced));
     let seen = read_after_top_down_resync();
-    PLANTED.set(None);
-    assert_eq!(seen, 7, "the planted bug shows old data");
+    INJECTED_BUG.set(None);
+    assert_eq!(seen, 7, "the injected bug exposes old data");
 }

@@ -95,7 +95,10 @@ impl Worker {
             Effect::Scrubbed { chunk, outcome } => self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome),
             Effect::Unreadable { chunk, extent } => {
                 self.scrub.mark_unreadable(pg, chunk);
-                tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: data is unreadable here and on every other in-sync replica");
+                tracing::error!(
+                    %pg, device = %self.env.own.device, %chunk, ?extent,
+                    "critical: data is unreadable here and on every other in-sync replica"
+                );
                 self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
             }
             Effect::Reserve { chunk, spare } => {
@@ -122,7 +125,10 @@ impl Worker {
                 None => self.moves.on_piece_read(&self.env, &mut self.links, &mut self.connections, request, outcome),
             },
             Effect::Propose(proposal) => {
-                tracing::info!(pg = %pg, epoch = %proposal.expected_epoch, reason = ?proposal.reason, "proposing a configuration");
+                tracing::info!(
+                    pg = %pg, epoch = %proposal.expected_epoch, reason = ?proposal.reason,
+                    "proposing a configuration"
+                );
                 let (reports, device) = (self.env.reports.clone(), self.env.own.device);
                 // Wait for queue space instead of dropping: a lost proposal would block its PG forever.
                 tokio::task::spawn_local(async move {
@@ -230,11 +236,7 @@ mod tests {
                 let whole = worker.store.read(chunk, BlockRange::WHOLE).await;
                 assert_eq!(whole.is_ok(), expected.0 == 1, "{version} {fill}");
                 let durable = |(_, event): &(PgId, Event<Payload>)| matches!(event, Event::Durable { through } if *through == ticket);
-                assert_eq!(
-                    worker.pgs.events().iter().any(durable),
-                    expected.0 == 0,
-                    "what changes nothing is durable at once"
-                );
+                assert_eq!(worker.pgs.events().iter().any(durable), expected.0 == 0, "a no-op is durable at once");
             }
             assert!(worker.store.read(chunk, BlockRange::WHOLE).await.unwrap().data.iter().all(|byte| *byte == 7));
         };

@@ -49,7 +49,10 @@ impl Worker {
             PgCountComparison::OldMap if was_ahead => {}
             PgCountComparison::OldMap => {
                 let why = self.env.counters.warning();
-                tracing::error!(device = %self.env.own.device, why, "ignoring the PG configurations of the cluster map");
+                tracing::error!(
+                    device = %self.env.own.device, why,
+                    "ignoring the PG configurations of the cluster map"
+                );
             }
         }
     }

@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn only_what_a_command_deleted_is_purged() {
-        assert_eq!(purged(&map(1, Some(7), &[5]), &[5, 7]), (Some(7), 0), "it was given out, and is gone");
+        assert_eq!(purged(&map(1, Some(7), &[5]), &[5, 7]), (Some(7), 0), "the id was assigned and the volume deleted");
         assert_eq!(purged(&map(1, Some(6), &[5]), &[5, 7]), (None, 1), "newer than the map, or than the MDMs' files");
-        assert_eq!(purged(&map(1, Some(7), &[5]), &[2, 3, 5]), (None, 2), "nobody knows what became of them");
-        assert_eq!(purged(&map(1, None, &[5, 9]), &[5, 7]), (None, 1), "an MDM that does not keep account");
+        assert_eq!(purged(&map(1, Some(7), &[5]), &[2, 3, 5]), (None, 2), "unaccounted volume ids are kept");
+        assert_eq!(purged(&map(1, None, &[5, 9]), &[5, 7]), (None, 1), "an MDM that does not record deletions");
         assert_eq!(purged(&map(1, Some(7), &[5, 7]), &[5, 7]), (None, 0));
         assert_eq!(purged(&ClusterMap::default(), &[5, 7]), (None, 0), "there is no map yet");
     }
@@ -176,6 +176,6 @@ mod tests {
         assert_eq!(deleted_volumes.next_to_purge(&lacks), None);
         deleted_volumes.schedule_purge(VtreeId(5));
         deleted_volumes.schedule_purge(VtreeId(6));
-        assert_eq!(deleted_volumes.next_to_purge(&lacks), Some(VtreeId(6)), "another volume of tree 5 lives");
+        assert_eq!(deleted_volumes.next_to_purge(&lacks), Some(VtreeId(6)), "tree 5 has another volume");
     }
 }

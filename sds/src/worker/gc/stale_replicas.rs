@@ -246,7 +246,10 @@ impl StaleReplicaGc {
                 self.postpone(pg, now);
                 continue;
             }
-            tracing::info!(%pg, device = %env.own.device, "deleting a stale replica: the PG has moved to other devices");
+            tracing::info!(
+                %pg, device = %env.own.device,
+                "deleting a stale replica: the PG has moved to other devices"
+            );
             configs.remove_row(pg);
             let forgotten = self.row_deleted.clone();
             // The receiver is gone if the event loop has ended.
@@ -343,7 +346,7 @@ mod tests {
         let mut stale_replicas = new_gc();
         stale_replicas.select_due(at(0), map, &held(generation), pressure);
         let due = stale_replicas.select_due(at(seconds), map, &held(generation), pressure);
-        assert_eq!(stale_replicas.next_to_purge(map), None, "no data goes before the row");
+        assert_eq!(stale_replicas.next_to_purge(map), None, "no data is deleted before the row");
         let gone = due == [test_pg()];
         assert_eq!(stale_replicas.mark_row_deleted(test_pg()), gone);
         assert_eq!(stale_replicas.next_to_purge(map), gone.then(test_pg));
@@ -355,14 +358,14 @@ mod tests {
         assert!(is_removed(&map(10, 1, &[2, 3], &[2, 3]), 1, 60, SpacePressure::None));
         assert!(!is_removed(&map(10, 1, &[2, 3], &[2, 3]), 1, 59, SpacePressure::None), "not yet");
         assert!(!is_removed(&map(9, 1, &[2, 3], &[2, 3]), 1, 60, SpacePressure::None), "older than the registration");
-        assert!(!is_removed(&map(10, 1, &[1, 3], &[3]), 1, 60, SpacePressure::Critical), "it may join");
+        assert!(!is_removed(&map(10, 1, &[1, 3], &[3]), 1, 60, SpacePressure::Critical), "the replica may rejoin");
         assert!(
             !is_removed(&map(10, 1, &[2, 3], &[1, 2]), 1, 60, SpacePressure::Critical),
-            "it is in sync, on its way elsewhere"
+            "the replica is in sync and being moved"
         );
-        assert!(!is_removed(&map(10, 1, &[2, 3], &[]), 1, 60, SpacePressure::Critical), "nobody serves the group");
-        assert!(!is_removed(&map(10, 1, &[2, 3], &[2]), 1, 600, SpacePressure::None), "the group is not whole");
-        assert!(is_removed(&map(10, 1, &[2, 3], &[2]), 1, 60, SpacePressure::Critical), "its space is needed");
+        assert!(!is_removed(&map(10, 1, &[2, 3], &[]), 1, 60, SpacePressure::Critical), "the PG has no primary");
+        assert!(!is_removed(&map(10, 1, &[2, 3], &[2]), 1, 600, SpacePressure::None), "the PG is degraded");
+        assert!(is_removed(&map(10, 1, &[2, 3], &[2]), 1, 60, SpacePressure::Critical), "the space is needed");
         assert!(!is_removed(&ClusterMap::default(), 1, 60, SpacePressure::Critical), "there is no map yet");
         let recovering = ClusterMap { recovering: true, ..map(10, 1, &[2, 3], &[2, 3]) };
         assert!(!is_removed(&recovering, 1, 60, SpacePressure::Critical), "S19");
@@ -374,10 +377,13 @@ mod tests {
             new_gc().select_due(at(0), &map(10, 1, &[2, 3], &[2, 3]), &held(1), SpacePressure::Low),
             [test_pg()]
         );
-        assert!(!is_removed(&map(10, 1, &[2, 3], &[2]), 1, 600, SpacePressure::Low), "somebody may need it");
+        assert!(
+            !is_removed(&map(10, 1, &[2, 3], &[2]), 1, 600, SpacePressure::Low),
+            "a degraded PG may need the replica"
+        );
         assert!(
             !is_removed(&map(1 << 41, 2, &[2, 3], &[2, 3]), 1, 3_600, SpacePressure::Low),
-            "it is of before a restore"
+            "the replica predates a restore"
         );
         let pressure = [500, 351, 349, 100, 63, 61].map(|free| SpacePressure::from_units(1_000, free, 100));
         assert_eq!(
@@ -400,7 +406,7 @@ mod tests {
         let restored = map(1 << 41, 2, &[2, 3], &[2, 3]);
         assert!(!is_removed(&restored, 1, 3_600, SpacePressure::None));
         assert!(is_removed(&restored, 1, 24 * 3_600, SpacePressure::None));
-        assert!(is_removed(&restored, 2, 60, SpacePressure::None), "it lost its place after the restore");
+        assert!(is_removed(&restored, 2, 60, SpacePressure::None), "the replica became stale after the restore");
     }
 
     #[test]
@@ -411,13 +417,13 @@ mod tests {
         stale_replicas.select_due(at(59), &back, &held(1), SpacePressure::None);
         assert!(
             stale_replicas.select_due(at(60), &away, &held(1), SpacePressure::None).is_empty(),
-            "the grace begins anew"
+            "the grace period restarts"
         );
         assert_eq!(stale_replicas.select_due(at(120), &away, &held(1), SpacePressure::None), [test_pg()]);
         stale_replicas.cancel_removal(test_pg());
         assert!(
             !stale_replicas.mark_row_deleted(test_pg()) && stale_replicas.next_to_purge(&back).is_none(),
-            "the data was whole, so it stays"
+            "a complete replica is kept"
         );
         stale_replicas.select_due(at(200), &away, &held(1), SpacePressure::None);
         assert_eq!(stale_replicas.select_due(at(260), &away, &held(1), SpacePressure::None), [test_pg()]);
@@ -428,7 +434,7 @@ mod tests {
         );
         stale_replicas.cancel_removal(test_pg());
         stale_replicas.select_due(at(261), &back, &held(1), SpacePressure::None);
-        assert!(stale_replicas.is_partially_deleted(test_pg()), "half a copy is no copy");
+        assert!(stale_replicas.is_partially_deleted(test_pg()), "a partial replica is never reused");
         assert_eq!(stale_replicas.next_to_purge(&back), Some(test_pg()));
         stale_replicas.mark_purged(test_pg());
         assert!(!stale_replicas.is_partially_deleted(test_pg()));
@@ -520,9 +526,9 @@ mod tests {
         until_used(&device, 3).await;
         device.send(Command::Map(Arc::new(map(10, 1, &[2, 3], &[2, 3])))).await;
         until_used(&device, 0).await;
-        assert_eq!(device.counters.pgs_joining.load(Ordering::Relaxed), 0, "it joins nothing");
+        assert_eq!(device.counters.pgs_joining.load(Ordering::Relaxed), 0, "the replica joins no PG");
         let gone = stop_and_reopen(device, disk.clone()).await;
-        assert_eq!((gone.pgs.len(), gone.configs.len()), (0, 0), "and the next life knows nothing of it");
+        assert_eq!((gone.pgs.len(), gone.configs.len()), (0, 0), "the next incarnation has no trace of the replica");
 
         let (device, _reports) = testing::open(Arc::clone(&disk.0), &disk.1);
         device.send(Command::Map(Arc::new(map(12, 1, &[1, 3], &[3])))).await;
@@ -534,7 +540,7 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(30), joins).await.unwrap();
         let joiner = stop_and_reopen(device, disk).await;
         let rows: Vec<_> = joiner.configs.iter().map(|(pg, known)| (*pg, known.epoch)).collect();
-        assert_eq!(rows, [(test_pg(), Epoch(12))], "a place again, and a row again");
+        assert_eq!(rows, [(test_pg(), Epoch(12))], "a reassigned replica has a row again");
     }
 
     #[tokio::test]

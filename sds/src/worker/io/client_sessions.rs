@@ -1,4 +1,5 @@
-//! Client (SDC) connections: opens sessions, decodes and admits requests, and passes them to [`super::submit_and_reply`].
+//! Client (SDC) connections: opens sessions, decodes and admits requests, and passes them to
+//! [`super::submit_and_reply`].
 
 use std::sync::atomic::Ordering::{Relaxed, Release};
 

@@ -159,7 +159,7 @@ mod tests {
             kind: RequestKind::Write,
             admitted_at: MonotonicTime::default(),
             reserved_chunk: None,
-            authorization: Some(crate::admission::test_authority()),
+            authorization: Some(crate::admission::test_authorization()),
             recalled: false,
             span: RequestSpan::default(),
         }

@@ -124,6 +124,6 @@ mod tests {
         let places: Vec<_> =
             runs.iter().map(|run| (run.first_block, run.blocks, run.content.data().is_some())).collect();
         assert_eq!(places, [(3, 2, true), (200, 1, false)]);
-        assert!(differing_runs(&chunk(&[]), 0, &[]).is_empty(), "no chunk there equals zeros here");
+        assert!(differing_runs(&chunk(&[]), 0, &[]).is_empty(), "a missing remote chunk equals local zeros");
     }
 }

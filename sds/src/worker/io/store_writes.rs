@@ -179,7 +179,10 @@ impl StoreWriter<'_> {
         let run = to_store_run(extent, WriteKind::Data(data)).filter(|run| same && run.is_well_formed());
         let last = self.pgs.get(&pg).map(|replica| replica.last_submitted).unwrap_or_default();
         let Some(run) = run else {
-            tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: repair rejected: another replica has different data for the same version");
+            tracing::error!(
+                %pg, device = %self.env.own.device, %chunk, ?extent,
+                "critical: repair rejected: another replica has different data for the same version"
+            );
             self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
             self.submit(pg, ticket, |_| Ok(last));
             return self.pgs.report_durable(pg);
@@ -197,7 +200,10 @@ impl StoreWriter<'_> {
         self.pgs.report_durable(pg);
         if repaired > 0 {
             scrub.mark_readable(chunk);
-            tracing::warn!(%pg, device = %self.env.own.device, %chunk, ?extent, "repaired unreadable blocks from another replica");
+            tracing::warn!(
+                %pg, device = %self.env.own.device, %chunk, ?extent,
+                "repaired unreadable blocks from another replica"
+            );
             self.env.counters.repaired_blocks.fetch_add(repaired, Ordering::Relaxed);
         }
     }
@@ -233,7 +239,10 @@ impl StoreWriter<'_> {
                 }
             }
             Err(ChangeError { no_space, error }) => {
-                tracing::error!(%pg, device = %self.env.own.device, error = error.as_ref(), "replica cannot apply an ordered change and goes out of sync");
+                tracing::error!(
+                    %pg, device = %self.env.own.device, error = error.as_ref(),
+                    "replica cannot apply an ordered change and goes out of sync"
+                );
                 replica.failed = true;
                 // Deliver this before any queued event, so that the core serves no read without knowing of the failure.
                 self.pgs.push_front(pg, Event::StoreFailed { ticket, no_space });

@@ -61,7 +61,7 @@ pub(crate) struct Requests {
     pending: PendingRequests,
     gate: BarrierGate,
     token_usage: TokenUsage,
-    /// A planted bug that the simulator must detect.
+    /// An injected bug that the simulator must detect.
     #[cfg(test)]
     pub(crate) skips_recall: bool,
 }
@@ -418,7 +418,7 @@ mod tests {
                 kind: RequestKind::Write,
                 reserved_chunk: Some(chunk),
                 admitted_at: MonotonicTime::now(),
-                authorization: Some(crate::admission::test_authority()),
+                authorization: Some(crate::admission::test_authorization()),
                 recalled: false,
                 span: RequestSpan::default(),
             })

@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        admission::{test_authority, test_map},
+        admission::{test_authorization, test_map},
         replication::{CoreConfig, Event},
         store::{BlockRange, Client, Lane, OrderedWrite, Origin, Run},
         worker::{event_loop::Worker, io::zero_chunk_query::find_zeros, testing},
@@ -149,14 +149,14 @@ mod tests {
             length: 4096,
         };
         let reply =
-            find_zeros(&worker.env, &worker.store, &worker.pgs, &mut worker.heads, &io, chunks, &test_authority());
+            find_zeros(&worker.env, &worker.store, &worker.pgs, &mut worker.heads, &io, chunks, &test_authorization());
         reply.map(|reply| reply.iter().collect()).map_err(|refused| refused.code)
     }
 
     #[test]
     fn a_primary_reports_empty_chunks_whose_last_write_is_committed() {
         let mut worker = worker();
-        assert_eq!(query(&mut worker, 0, 8), Ok(vec![]), "nobody knows yet who leads");
+        assert_eq!(query(&mut worker, 0, 8), Ok(vec![]), "the PG has no primary yet");
         make_primary(&mut worker);
         assert_eq!(query(&mut worker, 0, 8), Ok((0..8).collect()));
         write(&mut worker, 3, 1, Run::data(BlockRange::new(0, 1).unwrap(), vec![1; 4096].into()));
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(query(&mut worker, 0, 8), Ok(vec![0, 1, 2, 4, 6, 7]), "3 has data, and 5 is not committed");
         assert_eq!(query(&mut worker, 4, 3), Ok(vec![0, 2]));
         let chunks = worker.store.stats().chunks;
-        assert_eq!(chunks, 2, "asking leaves nothing");
+        assert_eq!(chunks, 2, "the query changes nothing");
     }
 
     #[test]

@@ -116,7 +116,10 @@ impl DeadPeerDetector {
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
             let refused = self.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
             if proven && refused {
-                tracing::info!(device = %env.own.device, peer = %id, "peer process has terminated; its leases end immediately");
+                tracing::info!(
+                    device = %env.own.device, peer = %id,
+                    "peer process has terminated; its leases end immediately"
+                );
                 news |= pgs.leases_mut().mark_dead(*id, device.incarnation);
             }
         }

@@ -531,11 +531,14 @@ mod tests {
         let known = Some((SdsId(3), Incarnation(5)));
         assert!(check_incarnation(member(3, 5), known, None).is_ok());
         assert!(check_incarnation(member(3, 6), known, Some(member(3, 5))).is_ok(), "the map may be behind");
-        assert!(check_incarnation(member(3, 5), known, Some(member(3, 5))).is_ok(), "its link broke");
-        assert!(check_incarnation(member(3, 4), known, None).is_err(), "it is over");
-        assert!(check_incarnation(member(3, 5), known, Some(member(3, 6))).is_err(), "a later one is here");
-        assert!(check_incarnation(member(3, 5), Some((SdsId(4), Incarnation(5))), None).is_err(), "of another server");
-        assert!(check_incarnation(member(3, 5), None, None).is_err(), "nobody knows it");
+        assert!(check_incarnation(member(3, 5), known, Some(member(3, 5))).is_ok(), "reconnect after a broken link");
+        assert!(check_incarnation(member(3, 4), known, None).is_err(), "the incarnation has ended");
+        assert!(check_incarnation(member(3, 5), known, Some(member(3, 6))).is_err(), "a later incarnation is linked");
+        assert!(
+            check_incarnation(member(3, 5), Some((SdsId(4), Incarnation(5))), None).is_err(),
+            "the device belongs to another server"
+        );
+        assert!(check_incarnation(member(3, 5), None, None).is_err(), "the device is unknown");
     }
 
     fn map() -> ClusterMap {
@@ -584,9 +587,9 @@ mod tests {
         assert!(connect(&device, member(9, 1)).await.is_none(), "not in the map");
         let mut present = connect(&device, member(3, 6)).await.expect("newer than the map's");
         assert!(connect(&device, member(3, 5)).await.is_none(), "older than the one that is linked");
-        let _again = connect(&device, member(3, 6)).await.expect("the same life dials again");
+        let _again = connect(&device, member(3, 6)).await.expect("the same incarnation redials");
         // Only this connection replaces the existing link.
-        let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT * 15, present.next()).await.expect("it is closed");
+        let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT * 15, present.next()).await.expect("the old link is closed");
         assert!(!matches!(ended, Ok(Some(_))));
         device.stop().await;
     }

@@ -44,7 +44,10 @@ impl ConfigStager<'_> {
             self.stale_replicas.cancel_removal(pg);
         }
         if self.stale_replicas.is_partially_deleted(pg) && config.member(self.env.own.device).is_some() {
-            tracing::error!(%pg, device = %self.env.own.device, "replica is not serving: the cluster map lists it as in sync, but it is partially deleted");
+            tracing::error!(
+                %pg, device = %self.env.own.device,
+                "replica is not serving: the cluster map lists it as in sync, but it is partially deleted"
+            );
         }
         // A partially deleted replica takes no part in the PG. This is called again once the deletion is complete.
         if (mine || self.pgs.contains(&pg)) && !self.stale_replicas.is_partially_deleted(pg) {
@@ -197,7 +200,8 @@ mod tests {
                 }
             }
         };
-        let epoch = tokio::time::timeout(Duration::from_secs(60), activates).await.expect("it is about to answer");
+        let epoch =
+            tokio::time::timeout(Duration::from_secs(60), activates).await.expect("the primary is about to serve");
         assert_eq!(epoch, Epoch(6));
         device.stop().await;
     }

@@ -43,7 +43,7 @@ impl LocalReplica {
         }
     }
 
-    /// Returns the slot of a child PG split off this one. All of this PG's changes must be durable.
+    /// Returns the replica of a child PG split off this one. All of this PG's changes must be durable.
     pub(crate) fn child(&self, core: Pg<Payload>) -> Self {
         Self { failed: self.failed, ..Self::new(core) }
     }
@@ -89,6 +89,6 @@ mod tests {
         assert_eq!(replica.mark_durable(store::Ticket(8)), Some(EffectTicket(1)));
         assert_eq!(replica.mark_durable(store::Ticket(8)), None);
         assert_eq!(replica.fail(), EffectTicket(2));
-        assert_eq!(replica.mark_durable(store::Ticket(20)), None, "what failed is never durable");
+        assert_eq!(replica.mark_durable(store::Ticket(20)), None, "a failed change is never durable");
     }
 }

@@ -161,7 +161,10 @@ impl PgTable {
                 }
             }
             Err(poison) => {
-                tracing::error!(device = %self.own.device, error = &poison as &dyn std::error::Error, "device out of service");
+                tracing::error!(
+                    device = %self.own.device, error = &poison as &dyn std::error::Error,
+                    "device out of service"
+                );
                 for (pg, replica) in &mut self.replicas {
                     replica.journal.fail(self.own.device, *pg);
                     self.events.push_back((*pg, Event::StoreFailed { ticket: replica.fail(), no_space: false }));
@@ -211,7 +214,7 @@ impl PgTable {
 
     /// Creates PG `child` with the state that it inherits from `pg`. The store has been split already.
     pub(crate) fn split_off(&mut self, store: &Store, links: &Links, pg: PgId, child: PgId, into: PoolPgCount) {
-        // The child's slot may exist already, created by a message from a primary that split earlier.
+        // The child's replica may exist already, created by a message from a primary that split earlier.
         let earlier = self.replicas.remove(&child);
         let split_off = self.replicas.get_mut(&pg).map(|parent| {
             let core = parent.core.split_off(child, |chunk| into.pg_of(pg, chunk) == child);

@@ -48,7 +48,7 @@ pub(crate) struct PersistedConfigs {
     staged: StagedConfigs,
     /// Events waiting for their commit, oldest first.
     uncommitted: VecDeque<ConfigUpdate>,
-    /// One message for each map in `waiting`.
+    /// One message for each entry of `uncommitted`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
 }
 

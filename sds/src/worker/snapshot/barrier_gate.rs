@@ -81,7 +81,7 @@ mod tests {
     };
 
     use crate::{
-        admission::{ConnectionId, test_authority},
+        admission::{ConnectionId, test_authorization},
         replication::Extent,
         worker::{
             event_loop::Worker,
@@ -125,7 +125,7 @@ mod tests {
                 kind: RequestKind::Read,
                 admitted_at: MonotonicTime::now(),
                 reserved_chunk: None,
-                authorization: Some(test_authority()),
+                authorization: Some(test_authorization()),
                 recalled: false,
                 span: RequestSpan::default(),
             });

@@ -1,4 +1,5 @@
-//! Publishes the data thread's counters ([`crate::worker::device_handle::DeviceCounters`]) to the rest of the process every tick.
+//! Publishes the data thread's counters ([`crate::worker::device_handle::DeviceCounters`]) to the rest of the process
+//! every tick.
 
 use std::sync::{Arc, atomic::Ordering};
 

@@ -26,8 +26,8 @@ use crate::{
 
 /// Single-layer chunk stacks scanned per tick, in about 0.1 ms (1 TiB a minute). Layered stacks cost more.
 const WORK_PER_TICK: usize = 1024;
-/// Pause between scans: one second, plus a tick per `VOLUMES_PER_PAUSE_TICK` volumes, since every result goes to the MDM
-/// leader.
+/// Pause between scans: one second, plus a tick per `VOLUMES_PER_PAUSE_TICK` volumes, since every result goes to the
+/// MDM leader.
 const PAUSE_TICKS: usize = 20;
 const VOLUMES_PER_PAUSE_TICK: usize = 50;
 

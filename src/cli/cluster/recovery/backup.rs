@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::{
     cli::cluster::CommandEnv,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask},
+    mdm_client::{Freshness, Session, mdm_read},
     output::{Document, Record},
 };
 
@@ -56,7 +56,7 @@ pub(crate) async fn back_up(env: &CommandEnv, path: &Path, fresh: Freshness) -> 
 async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -> Result<(), Failure> {
     let deadline = Instant::now() + session.timeout().max(crate::cli::cluster::LONG_TIMEOUT);
     let request = BackupRequest { stale: fresh.is_stale() };
-    let mut parts = ask!(session, what, fresh, ClusterClient.backup(request))?;
+    let mut parts = mdm_read!(session, what, fresh, ClusterClient.backup(request))?;
     let mut file = File::options().append(true).open(path).map_err(|error| Failure::io(what, error))?;
     loop {
         let part = tokio::time::timeout_at(deadline, parts.message()).await;

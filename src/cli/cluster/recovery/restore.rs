@@ -21,7 +21,7 @@ use crate::{
     confirm::{ConfirmArgs, confirm_local, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, change},
+    mdm_client::{Freshness, Session, mdm_write},
     output::{Document, Record},
 };
 
@@ -124,7 +124,7 @@ pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: C
     };
     let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
-    let end = async |session: &Session| change!(session, what, ClusterClient.end_recovery(request));
+    let end = async |session: &Session| mdm_write!(session, what, ClusterClient.end_recovery(request));
     let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("recovery has ended; placement groups can serve IO again");
     // The recovery has ended even if the status cannot be read.

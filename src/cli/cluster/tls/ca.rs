@@ -11,7 +11,7 @@ use crate::{
     cli::{cluster::CommandEnv, shared::watch_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Session, ask, change},
+    mdm_client::{Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
 };
 
@@ -53,14 +53,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuthoritiesRequest { stale: fresh.is_stale() };
-                let reply = ask!(session, "list authorities", fresh, JoiningClient.authorities(request))?;
+                let reply = mdm_read!(session, "list authorities", fresh, JoiningClient.authorities(request))?;
                 Ok(Document::List("authorities", reply.authorities.iter().map(record).collect()))
             })
             .await
         }
         Verb::Rotate => {
             let request = RotateAuthorityRequest { request: None };
-            let reply = change!(session, "rotate the authority", JoiningClient.rotate_authority(request))?;
+            let reply = mdm_write!(session, "rotate the authority", JoiningClient.rotate_authority(request))?;
             let row = Record::new(reply.generation).column("generation", "GENERATION", reply.generation);
             env.print(&Document::One(row))
         }
@@ -68,7 +68,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let name = format!("authority {generation}");
             let (what, action) = (format!("drop {name}"), format!("stop trusting {name}"));
             let request = DropAuthorityRequest { request: None, generation, force };
-            let remove = async |session: &Session| change!(session, &what, JoiningClient.drop_authority(request));
+            let remove = async |session: &Session| mdm_write!(session, &what, JoiningClient.drop_authority(request));
             if run_confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
                 eprintln!("{name} is no longer trusted");
             }

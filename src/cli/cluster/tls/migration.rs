@@ -19,7 +19,7 @@ use crate::{
     context::{self, ContextFile},
     daemon::make_private,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, ask, change},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
     units::format_duration,
 };
 
@@ -178,12 +178,12 @@ impl TlsMigration {
         let (session, what) = (&self.session, "secure the cluster");
         let authorities = async || {
             let request = AuthoritiesRequest { stale: false };
-            ask!(session, what, Freshness::Linearizable, JoiningClient.authorities(request))
+            mdm_read!(session, what, Freshness::Linearizable, JoiningClient.authorities(request))
         };
         let mut known = authorities().await?.authorities;
         if !known.iter().any(|authority| authority.signs) {
             let request = RotateAuthorityRequest { request: None };
-            change!(session, "create the cluster's CA", JoiningClient.rotate_authority(request))?;
+            mdm_write!(session, "create the cluster's CA", JoiningClient.rotate_authority(request))?;
             known = authorities().await?.authorities;
         }
         let cluster = cluster_id(&fetch_status(session, Freshness::Linearizable).await?);
@@ -224,7 +224,7 @@ fn remove_trusted_ca(session: &Session) -> Result<(), Failure> {
 
 async fn ask(session: &Session, wish: EncryptionWish) -> Result<EncryptReply, Failure> {
     let request = EncryptRequest { wish: wish.into() };
-    ask!(session, "secure the cluster", Freshness::Linearizable, JoiningClient.encrypt(request))
+    mdm_read!(session, "secure the cluster", Freshness::Linearizable, JoiningClient.encrypt(request))
 }
 
 fn tls_mode(row: &EncryptionRow) -> Option<TlsMode> {

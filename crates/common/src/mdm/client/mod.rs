@@ -53,7 +53,7 @@ pub struct CallTimeouts {
 }
 
 impl CallTimeouts {
-    /// `deadline` in all, with attempts of 1.5 s.
+    /// Creates timeouts with this overall deadline and 1.5 s per attempt.
     pub const fn within(deadline: Duration) -> Self {
         Self { deadline, attempt: Duration::from_millis(1_500) }
     }
@@ -128,7 +128,7 @@ enum CallKind {
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 /// One attempt at a request, type-erased so that the retry loops are compiled once rather than per request type. The
-/// reply is stored in an [`ReplySlot`].
+/// reply is stored in a [`ReplySlot`].
 type AttemptFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send + 'a>>;
 type Attempt<'a> = dyn Fn(Connection) -> AttemptFuture<'a> + Sync + 'a;
 type WriteAttempt<'a> = dyn Fn(Connection, RequestId) -> AttemptFuture<'a> + Sync + 'a;
@@ -262,7 +262,7 @@ impl MdmClient {
         self.state().members.clone()
     }
 
-    /// A call that changes nothing, on the leader.
+    /// Makes a read-only call on the leader.
     ///
     /// # Errors
     /// See [`MdmError`]; never `Unknown`.
@@ -282,7 +282,7 @@ impl MdmClient {
         }
     }
 
-    /// A call that changes something, exactly once however often it must be sent.
+    /// Makes a mutating call, which executes exactly once however often it is resent.
     ///
     /// # Errors
     /// See [`MdmError`].
@@ -466,7 +466,7 @@ impl MdmClient {
             }
         }
         let waited = started.elapsed();
-        // An MDM that knows of no leader outweighs another one's certificate, and a write that may have arrived stays unknown.
+        // Blame a certificate only if no MDM reported a missing leader and no write may have arrived.
         let may_blame_certificate = !leaderless && (kind == CallKind::Read || !ambiguous);
         if let Some(problem) = self.tls().certificate_problem(&asked).filter(|_| may_blame_certificate) {
             let mut last = Box::new(Status::unavailable("the TLS handshake failed"));

@@ -19,10 +19,8 @@ async fn closed_port() -> u16 {
 async fn with_nobody_listening_a_write_was_certainly_not_executed() {
     let client = client(&[closed_port().await, closed_port().await]);
     let timeouts = CallTimeouts::within(Duration::from_millis(200));
-    let error = client
-        .write(timeouts, |_, _| async { Ok(Response::new(())) })
-        .await
-        .expect_err("there is no session to be had");
+    let error =
+        client.write(timeouts, |_, _| async { Ok(Response::new(())) }).await.expect_err("no session can be opened");
     assert!(matches!(error, MdmError::NoLeader { .. }), "{error:?}");
 }
 
@@ -51,7 +49,7 @@ async fn a_session_with_an_unanswered_request_is_not_used_again() {
     let error = client.write::<(), _, _>(timeouts, |_, _| std::future::pending()).await.unwrap_err();
     assert!(matches!(error, MdmError::Unknown { .. }), "{error:?}");
     let error = client.write(timeouts, |_, _| async { Ok(Response::new(())) }).await;
-    assert!(matches!(error, Err(MdmError::NoLeader { .. })), "a new session is asked for: {error:?}");
+    assert!(matches!(error, Err(MdmError::NoLeader { .. })), "a new session is requested: {error:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,12 +66,12 @@ async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
         })
         .await
         .unwrap_err();
-    assert_eq!(error.reason(), Some(Reason::Overloaded), "the leader's own word at the end: {error:?}");
+    assert_eq!(error.reason(), Some(Reason::Overloaded), "the leader's last error is returned: {error:?}");
     let asked = asked.into_inner().unwrap();
     assert!(asked.iter().all(|(endpoint, _)| *endpoint == leader), "{asked:?}");
     assert!((3..=8).contains(&asked.len()), "{} times", asked.len());
     for pair in asked.windows(2) {
-        assert!(pair[1].1 - pair[0].1 >= Duration::from_millis(50), "earlier than it was asked to");
+        assert!(pair[1].1 - pair[0].1 >= Duration::from_millis(50), "retried before the requested delay");
     }
 }
 
@@ -111,11 +109,11 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
     let first = client();
     assert_eq!(first.members(), [endpoint(1), endpoint(2)]);
     first.learn_members(5, vec![]).await;
-    assert_eq!(first.members().len(), 2, "nobody is no membership");
+    assert_eq!(first.members().len(), 2, "an empty member list is ignored");
     first.learn_members(5, vec![endpoint(2), endpoint(3)]).await;
     assert_eq!(first.members(), [endpoint(2), endpoint(3)]);
     first.learn_members(4, vec![endpoint(1), endpoint(2)]).await;
-    assert_eq!(first.members(), [endpoint(2), endpoint(3)], "of a member that lags");
+    assert_eq!(first.members(), [endpoint(2), endpoint(3)], "a lagging member's list is ignored");
     // After a restart, the learned members come first, followed by the configured ones.
     assert_eq!(client().members(), [endpoint(2), endpoint(3), endpoint(1)]);
     std::fs::write(&members_file, b"\xff nonsense").unwrap();

@@ -139,7 +139,7 @@ async fn all_three_signals_arrive_with_resource_attributes() {
     let subscriber = tracing_subscriber::registry().with(otlp_bridge::layer(records));
     tracing::subscriber::with_default(subscriber, || {
         context.sync_scope(|| tracing::warn!(volume = "demo", "it is full"));
-        tracing::error!(target: "h2::client", "what the exporter is made of does not feed it");
+        tracing::error!(target: "h2::client", "the exporter's own log lines are not exported");
     });
     // Shutdown flushes everything, regardless of the export intervals.
     tokio::task::spawn_blocking(move || exporter.shut_down(Duration::from_secs(30))).await.unwrap();
@@ -242,8 +242,8 @@ async fn rejected_items_are_counted_as_lost() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), both).await.expect("they are counted");
-    assert!(lost(Signal::Logs) < 2.0, "the other line was taken");
+    tokio::time::timeout(Duration::from_secs(60), both).await.expect("rejected items are counted");
+    assert!(lost(Signal::Logs) < 2.0, "the other line was accepted");
     drop(exporter);
 }
 
@@ -291,8 +291,8 @@ impl MetricsService for FaultyCollector {
     }
 }
 
-/// Floods all three signals. The thread that records them must finish although an export may take an hour, the queues must keep
-/// their bounds, and the end of the process must not wait for the collector.
+/// Floods all three signals. The thread that records them must finish although an export may take an hour, the queues
+/// must keep their bounds, and the end of the process must not wait for the collector.
 async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Option<FaultyCollector>) {
     const RECORDED: u32 = 100_000;
     let _alone = LOSING_LOGS.lock().await;

@@ -1,7 +1,7 @@
 //! Reports each change of the log filter to the MDM leader, which records an event.
 //!
-//! The process itself reports, so a change is recorded whichever way it was requested. A change does not wait for a leader:
-//! debug logs are needed most when there is none. Its event follows once a leader answers.
+//! The process itself reports, so a change is recorded whichever way it was requested. A change does not wait for a
+//! leader: debug logs are needed most when there is none. Its event follows once a leader answers.
 
 use std::time::Duration;
 

@@ -127,7 +127,7 @@ mod tests {
         let (mut sites, start) = (Sites::default(), Instant::now());
         let said = (0..250).filter(|_| sites.admit(one, start).0).count() as u64;
         assert_eq!((said, sites.take_suppressed(start)), (MAX_LINES, vec![]));
-        assert_eq!(sites.admit(other, start), (true, None), "another place");
+        assert_eq!(sites.admit(other, start), (true, None), "another call site has its own limit");
         let later = start + WINDOW;
         assert_eq!(sites.take_suppressed(later), [(one, 150)]);
         assert_eq!(sites.admit(one, later), (true, None));

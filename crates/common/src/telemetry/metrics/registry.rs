@@ -3,7 +3,7 @@
 //! The lock is taken to create a handle and to list the series, never to record. When a series' handles are all
 //! dropped, its counts are added to another series with the same attributes, so that a sum never decreases. If there is
 //! none, the series is read one last time and removed. The counts of removed volumes stay in the sum over all volumes
-//! (`departed`).
+//! (`removed_volumes`).
 
 use std::{
     collections::{BTreeMap, HashMap},

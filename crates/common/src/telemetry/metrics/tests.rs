@@ -13,15 +13,15 @@ crate::instruments! {
     REFUSED: Counter = "pflex.test.refused", "{request}", ["reason"];
     /// Time spent waiting.
     WAITED: TimeCounter = "pflex.test.waited", "s", [];
-    /// Who is connected.
+    /// Open connections.
     CONNECTIONS: UpDownCounter = "pflex.test.connections", "{connection}", [];
     /// How full it is.
     FULL: Gauge = "pflex.test.full", "1", [];
     /// Bytes of a batch.
     BATCH: Sizes = "pflex.test.batch.size", "By", [];
-    /// Of each volume.
+    /// Bytes read from each volume.
     READ: Counter = "pflex.test.read", "By", [VOLUME, "pflex.device.id"];
-    /// Under way now.
+    /// Requests in flight.
     ACTIVE: UpDownCounter = "pflex.test.active", "{request}", [VOLUME];
     /// Whether a volume is whole.
     WHOLE: Gauge = "pflex.test.whole", "1", [VOLUME];
@@ -42,9 +42,9 @@ fn equal_series_of_several_owners_are_one_whose_sum_never_shrinks() {
     second.clone().increment();
     registry.series(&REFUSED, [&"late"]).add(5);
     let refused = |reason| integer(&registry.snapshot(), "pflex.test.refused", &[reason]);
-    assert_eq!((refused("full"), refused("late")), (Some(4), None), "a series without owner is seen once, and was");
+    assert_eq!((refused("full"), refused("late")), (Some(4), None), "a dropped series is read one last time");
     drop(first);
-    assert_eq!(refused("full"), Some(4), "the other owner inherits");
+    assert_eq!(refused("full"), Some(4), "the remaining handle inherits the counts");
     assert_eq!(second.get(), 4);
     drop(second);
     assert_eq!((refused("full"), refused("full")), (Some(4), None));
@@ -162,12 +162,16 @@ fn the_sum_over_all_volumes_never_shrinks() {
     change(7, Some(5));
     assert_eq!(sums(), (Some(2_205), Some(1_100)), "mapped again, it counts from zero");
     change(8, Some(1));
-    assert_eq!(sums(), (Some(2_206), Some(1_100)), "as between two looks");
-    assert_eq!(integer(&registry.snapshot(), "pflex.test.read", &["8", "1"]), Some(1), "by itself it is what it is");
+    assert_eq!(sums(), (Some(2_206), Some(1_100)), "a reset between two snapshots is detected");
+    assert_eq!(
+        integer(&registry.snapshot(), "pflex.test.read", &["8", "1"]),
+        Some(1),
+        "a per-volume series shows only its own count"
+    );
     volumes.lock().unwrap().retain(|volume, _| *volume < 900);
-    assert_eq!(sums(), (None, None), "few are shown one by one");
+    assert_eq!(sums(), (None, None), "a few volumes keep their own series");
     (900..1_100).for_each(|volume| change(volume, Some(0)));
-    assert_eq!(sums(), (Some(2_206), Some(1_100)), "and the sum goes on where it was");
+    assert_eq!(sums(), (Some(2_206), Some(1_100)), "the sum continues from its last value");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Instruments gRPC calls on both sides with their duration, status code and span.
 //!
-//! A server uses [`ServerLayer`] and a client [`InstrumentedChannel`]; the trace context travels between them in the metadata. A
-//! call is timed until its response begins, so for a stream the metric is the time to open it.
+//! A server uses [`ServerLayer`] and a client [`InstrumentedChannel`]; the trace context travels between them in the
+//! metadata. A call is timed until its response begins, so for a stream the metric is the time to open it.
 
 mod client;
 mod server;

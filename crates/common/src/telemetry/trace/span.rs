@@ -80,8 +80,8 @@ pub struct FinishedSpan {
     pub attributes: Vec<(&'static str, String)>,
 }
 
-/// Queues a span for export if `should_export` says so. Never blocks: if the exporter is behind, the span is dropped and
-/// counted.
+/// Queues a span for export if `should_export` says so. Never blocks: if the exporter is behind, the span is dropped
+/// and counted.
 pub fn export_span(span: FinishedSpan) {
     let Some(sink) = SINK.get() else { return };
     if should_export(span.context, span.took, span.failure.is_some()) {

@@ -1,5 +1,5 @@
-//! Asks the primaries of a volume whether it has data beyond an offset. The dry run of a shrink needs this; the real shrink learns
-//! it during its cut.
+//! Asks the primaries of a volume whether it has data beyond an offset. The dry run of a shrink needs this; the real
+//! shrink learns it during its snapshot barrier.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::api::{Api, error};
 
-/// For all answers. Servers of release 0.3.0 never answer.
+/// The timeout for all answers together. Servers of release 0.3.0 never answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Queries in flight, by id. Those that timed out are removed when the next one is added.

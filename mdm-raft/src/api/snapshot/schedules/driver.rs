@@ -13,7 +13,7 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Commands of one schedule before the next has its turn. A whole run needs four.
+/// The maximum number of commands per schedule and poll. A whole run needs four.
 const MAX_STEPS: usize = 8;
 
 /// Runs until the member shuts down.
@@ -45,14 +45,15 @@ async fn run_as_leader(api: &Api) {
     }
 }
 
-/// Gives each schedule its turn. Fails if a command has no known outcome.
+/// Polls each schedule once. Fails if a command has no known outcome.
 async fn round(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
     let ids: Vec<PolicyId> = api.read_local(|state| state.all_policies().map(|policy| policy.id).collect());
     schedulers.retain(|id, _| ids.contains(id));
     api.schedules().failures().retain(|id, _| ids.contains(id));
     for id in ids {
         let scheduler = schedulers.entry(id).or_default();
-        // The scheduler proposes no cut that would be refused, so the note that precedes a first cut must come from here.
+        // The scheduler proposes no barrier that would be refused, so layer support must be recorded here, before the
+        // first one.
         let any_cut = Body::BeginCut(proto::BeginCut::default());
         if let Some(note) = scheduler.is_late().then(|| api.unrecorded_layer_support(&any_cut)).flatten() {
             api.propose(None, note).await?;

@@ -1,8 +1,8 @@
 //! Snapshot schedules in the API: changing and listing them, and reporting those that fail. `driver` runs them, and
 //! `reconciler::snapshot::schedules` decides.
 //!
-//! **Invariant:** whoever decides which snapshots a schedule deletes, or changes what that depends on (its retention, its ledger, the
-//! name of a snapshot), holds [`Schedules::lock`] until the command is applied.
+//! **Invariant:** whoever decides which snapshots a schedule deletes, or changes what that depends on (its retention,
+//! its run history, the name of a snapshot), holds [`Schedules::lock`] until the command is applied.
 
 mod driver;
 
@@ -32,14 +32,14 @@ use crate::{
     },
 };
 
-/// Names in a preview: far below the 4 MiB that gRPC clients take.
+/// The maximum number of names in a preview: far below the 4 MiB limit of gRPC clients.
 const MAX_PREVIEWED: usize = 1_000;
 
 /// What the services share with the driver.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
     lock: tokio::sync::Mutex<()>,
-    /// Empty unless this member leads. Taken after the state.
+    /// Empty unless this member is the leader. Lock order: the replicated state first.
     failures: Mutex<BTreeMap<PolicyId, Failure>>,
 }
 
@@ -60,7 +60,7 @@ impl Api {
     ) -> Result<pb::Schedule, Status> {
         let (set, clocks) = (set_policy(&request)?, self.clocks());
         let _exclusive = self.schedules().lock().await;
-        // A request that is wrong is refused by the log, where its retry finds the same answer.
+        // The state machine rejects an invalid request, so that a retry gets the same answer.
         let prepare = |state: &State| match changed(state, &set) {
             Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
             Ok((None, _)) | Err(_) => Ok(None),
@@ -164,7 +164,8 @@ pub(crate) fn explain(state: &State, words: &str) -> Option<pb::Explanation> {
     Some(pb::Explanation { object: format!("schedule {}", policy.name), state: "ok".to_owned(), causes })
 }
 
-/// Gives the scheduler's events their own kinds and words. They are stored as those of the general commands that it uses.
+/// Gives the scheduler's events their own kinds and texts. They are stored as those of the general commands that it
+/// uses.
 pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
     if !event.object.starts_with("schedule ") {
         return event;

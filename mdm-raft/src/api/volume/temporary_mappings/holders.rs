@@ -7,7 +7,7 @@ use std::{
 
 use pflex_proto::ids::{SdcId, VolumeId};
 
-/// Holders of one mapping that are told apart. Further ones count as unknown holders.
+/// The maximum number of holders tracked per mapping. Further ones count as unknown holders.
 const MAX_HOLDERS: usize = 256;
 
 pub(super) type MappingKey = (VolumeId, SdcId);
@@ -17,8 +17,8 @@ pub(super) struct Holders(BTreeMap<MappingKey, Entry>);
 
 #[derive(Debug)]
 struct Entry {
-    /// How long each holder has not renewed. `None` stands for unknown holders, such as those of the previous leader: they cannot
-    /// release the mapping, only expire.
+    /// How long each holder has not renewed. `None` stands for unknown holders, such as those of the previous leader:
+    /// they cannot release the mapping, only expire.
     idle: BTreeMap<Option<u64>, Duration>,
     renewed: Instant,
 }

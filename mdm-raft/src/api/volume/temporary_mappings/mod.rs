@@ -1,10 +1,11 @@
 //! The service `TemporaryMappings`: mappings that end when the commands that use them stop renewing them.
 //!
-//! A label on the volume marks a mapping as temporary, so the mark survives a change of leader and needs no new command. The
-//! holders are soft state (`holders`). The label is set before the mapping is made and removed after it has ended.
+//! A label on the volume marks a mapping as temporary, so the mark survives a change of leader and needs no new
+//! command. The holders are soft state (`holders`). The label is set before the mapping is made and removed after it
+//! has ended.
 //!
-//! **Invariant:** a mapping that an operator made is never removed here. Mapping a volume removes the label. The label also names
-//! the cluster generation, because a restore can combine the labels of a backup with later mappings.
+//! **Invariant:** a mapping that an operator made is never removed here. Mapping a volume removes the label. The label
+//! also names the cluster generation, because a restore can combine the labels of a backup with later mappings.
 
 mod holders;
 
@@ -32,7 +33,7 @@ use crate::{
     },
 };
 
-/// Followed by the client's id.
+/// The prefix of the label; the client's id follows.
 const LABEL: &str = "temporary-mapping.sdc-";
 /// Leaders of this command version and later remove the label when an operator maps the volume.
 const SINCE_VERSION: u32 = 9;
@@ -120,7 +121,8 @@ pub(crate) async fn run(api: Api) {
             *api.holders() = Holders::default();
             adopted_in = None;
         }
-        // Time counts only in ticks in which holders could have renewed, not while this process is frozen or has no quorum.
+        // Time counts only in ticks in which holders could have renewed, not while this process is frozen or has no
+        // quorum.
         if api.require_caught_up_leader().is_err() || api.read_local(State::is_recovering) {
             continue;
         }

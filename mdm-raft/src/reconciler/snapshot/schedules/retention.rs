@@ -1,8 +1,8 @@
 //! Which snapshots belong to a schedule, and which of them are too many.
 //!
-//! A snapshot belongs to the schedule that took it for as long as it is called `SCHEDULE.N`. Its level is the one in the ledger.
-//! `RunTick` records none, so its snapshots have the level that follows from their minute; [`pin_levels`] records those before the
-//! schedule changes.
+//! A snapshot belongs to the schedule that took it for as long as it is called `SCHEDULE.N`. Its level is the one in
+//! the run history. `RunTick` records none, so its snapshots have the level that follows from their minute;
+//! [`pin_levels`] records those before the schedule changes.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +61,8 @@ pub fn retained<'a>(
     kept
 }
 
-/// Those of `kept` that exceed `keep`, counting one more of level `incoming`. Levels that `keep` lacks count as its last one.
+/// Those of `kept` that exceed `keep`, counting one more of level `incoming`. Levels that `keep` lacks count as its
+/// last one.
 pub fn surplus<'a>(kept: &[ScheduledSnapshot<'a>], keep: &[u32], incoming: Option<usize>) -> Vec<&'a Volume> {
     let mut room = keep.to_vec();
     let mut take_room = |level: usize| {
@@ -85,8 +86,8 @@ pub fn deleted_by_retention<'a>(state: &'a State, policy: &Policy, keep: &[u32])
     state.volumes_on_policy(policy.id).flat_map(lost_of).collect()
 }
 
-/// Whether the end of a `RunTick` cut would delete a snapshot of this volume that must stay. That command derives levels from the
-/// present retention and ignores names, and it must go on doing so on members of every release.
+/// Whether the end of a `RunTick` barrier would delete a snapshot of this volume that must stay. That command derives
+/// levels from the present retention and ignores names, and it must go on doing so on members of every release.
 pub fn tick_deletes_too_much(
     state: &State,
     policy: &Policy,
@@ -100,7 +101,7 @@ pub fn tick_deletes_too_much(
     deleted.iter().any(|row| row.frozen && !allowed.iter().any(|other| other.id == row.id))
 }
 
-/// The same for an open cut, whose schedule or snapshots may have changed since it began.
+/// Like [`tick_deletes_too_much`], for an open barrier, whose schedule or snapshots may have changed since it began.
 pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
     let BarrierPurpose::Tick(tick) = barrier.purpose else { return false };
     let Some(policy) = state.policy(tick.policy) else { return false };
@@ -109,7 +110,7 @@ pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
     volumes.any(|volume| tick_deletes_too_much(state, policy, &history, tick.minute, volume))
 }
 
-/// The tick of the schedule whose cut is open.
+/// The tick of the schedule whose barrier is open.
 pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
     state.all_barriers().find_map(|barrier| match barrier.purpose {
         BarrierPurpose::Tick(Tick { policy: id, minute }) if id == policy.id => Some(minute),
@@ -117,8 +118,8 @@ pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
     })
 }
 
-/// Records the level of every snapshot of the schedule, and forgets the entries that have none. If they do not all fit, those of
-/// volumes that have left the schedule are forgotten too: nothing deletes their snapshots.
+/// Records the level of every snapshot of the schedule, and forgets the entries that have none. If they do not all fit,
+/// those of volumes that have left the schedule are forgotten too: nothing deletes their snapshots.
 pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
     let members: Vec<_> =
         state.all_snapshots().filter_map(|snapshot| scheduled_snapshot(policy, history, snapshot)).collect();
@@ -149,7 +150,7 @@ fn split_name(snapshot: &Volume) -> Option<(&str, u64)> {
 fn was_taken_by(policy: &Policy, snapshot: &Volume, number: u64, is_recorded: impl FnOnce() -> bool) -> bool {
     match snapshot.tick {
         Some(tick) => tick == Tick { policy: policy.id, minute: Minute(number) },
-        // Cuts and schedules share their ids. An older snapshot is of an earlier schedule with the same name.
+        // Barriers and schedules share one id sequence. An older snapshot is of an earlier schedule with the same name.
         None => snapshot.created_by_barrier.is_some_and(|barrier| barrier.0 > policy.id.0) && is_recorded(),
     }
 }

@@ -1,7 +1,8 @@
-//! What the scheduler remembers of a schedule beyond its row: its clock, its newest run, and the levels of its snapshots.
+//! What the scheduler remembers of a schedule beyond its row: its clock, its newest run, and the levels of its
+//! snapshots.
 //!
-//! It is stored in reserved labels of the schedule. Release 0.3.0 replicates and keeps labels without reading them, so a cluster can
-//! still go back to that release; a new row would prevent that. Values are decimal numbers:
+//! It is stored in reserved labels of the schedule. Release 0.3.0 replicates and keeps labels without reading them, so
+//! a cluster can still go back to that release; a new row would prevent that. Values are decimal numbers:
 //!
 //! | label | value |
 //! |---|---|
@@ -30,10 +31,10 @@ const ORIGIN: &str = "pflex.origin";
 const SINCE: &str = "pflex.since";
 const DONE: &str = "pflex.done";
 const LEVELS: &str = "pflex.levels.";
-/// Room for over 200 entries, where a schedule keeps 125 runs at most. Beyond it the oldest are forgotten.
+/// Enough for over 200 entries, where a schedule keeps 125 runs at most. Beyond it the oldest are forgotten.
 const MAX_LEVEL_LABELS: usize = 10;
 
-/// The ledger of one schedule. Times are schedule time.
+/// The run history of one schedule. Times are schedule time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunHistory {
     /// The wall clock at schedule time zero; none until a leader has seen the schedule.
@@ -51,7 +52,7 @@ pub struct RunHistory {
 }
 
 impl RunHistory {
-    /// Reads it. A value that does not parse counts as absent.
+    /// Reads the history from the schedule's labels. A value that does not parse counts as absent.
     pub fn load(state: &State, policy: &Policy) -> Self {
         let mut ledger = Self::default();
         for (key, value) in stored(state, policy) {
@@ -67,7 +68,7 @@ impl RunHistory {
         ledger
     }
 
-    /// Whether a run of this number is recorded, without reading the whole ledger.
+    /// Whether a run of this number is recorded, without parsing the whole history.
     pub fn has_run(state: &State, policy: &Policy, number: u64) -> bool {
         let prefix = format!("{number}:");
         let levels = stored(state, policy).filter(|(key, _)| key.starts_with(LEVELS));
@@ -79,7 +80,7 @@ impl RunHistory {
         self.levels.get(&(number, Some(volume))).or_else(|| self.levels.get(&(number, None))).copied()
     }
 
-    /// The command that stores it; none if it is stored already.
+    /// The command that stores the history; `None` if it is stored already.
     pub fn save(&self, state: &State, policy: &Policy) -> Option<Body> {
         let mut labels = self.labels();
         for (key, value) in stored(state, policy) {
@@ -122,7 +123,7 @@ impl RunHistory {
     }
 }
 
-/// Whether a label belongs to a ledger. Users neither see nor change those.
+/// Whether a label belongs to a run history. Users neither see nor change those.
 pub fn is_reserved(kind: EntityKind, key: &str) -> bool {
     kind == EntityKind::Schedule && ([ORIGIN, SINCE, DUE, DONE].contains(&key) || key.starts_with(LEVELS))
 }

@@ -1,8 +1,10 @@
-//! Runs one schedule: begins a run at each tick, retries until every volume has its snapshot, and then deletes the surplus.
+//! Runs one schedule: begins a run at each tick, retries until every volume has its snapshot, and then deletes the
+//! surplus.
 //!
-//! A run is one `RunTick` where that command does the right thing. Otherwise the run is recorded in the ledger first, and carried out
-//! with `BeginCut` and `DeleteSnapshots`: after an outage, for a calendar, for a volume that has to wait, and where `RunTick` would
-//! delete too much. A new leader resumes a recorded run, and the names of its snapshots keep it from being taken twice.
+//! A run is one `RunTick` where that command does the right thing. Otherwise the run is recorded in the run history
+//! first, and carried out with `BeginCut` and `DeleteSnapshots`: after an outage, for a calendar, for a volume that has
+//! to wait, and where `RunTick` would delete too much. A new leader resumes a recorded run, and the names of its
+//! snapshots keep it from being taken twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,18 +27,20 @@ use crate::{
 pub const FAILURE_PREFIX: &str = "scheduled snapshots are missing: ";
 /// A run that is late for a cause that may pass is reported after this long. Servers start sooner.
 const GRACE_MS: u64 = 30_000;
-/// How long the other volumes wait for one that is in another cut, so that they stay one group.
+/// How long the other volumes wait for one that is in another barrier, so that they stay one group.
 const GROUP_WAIT_MS: u64 = 10_000;
-/// Between two cuts of one run, and after a refused command. A volume cannot be resized or deleted during a cut.
+/// The delay between two barriers of one run, and after a rejected command. A volume cannot be resized or deleted
+/// during a barrier.
 const RETRY_MS: u64 = 10_000;
-/// Between two checks of a run that is stuck, each of which goes over all volumes.
+/// The delay between two checks of a stuck run, each of which scans all volumes.
 const RECHECK_MS: u64 = 1_000;
-/// Snapshots in one `DeleteSnapshots`, far below the size limit of a command.
+/// The maximum number of snapshots in one `DeleteSnapshots`, far below the size limit of a command.
 const MAX_DELETED: usize = 512;
-/// Snapshots with a level of their own in one ledger, which must leave room for 125 runs. Further ones get the level of their run.
+/// The maximum number of snapshots with their own level in a run history, which must also hold 125 runs. Further ones
+/// get the level of their run.
 const MAX_OWN_LEVELS: usize = 48;
 
-/// Why a schedule does not keep its promise.
+/// Why a schedule is missing snapshots.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// A sentence with cause and remedy.
@@ -45,7 +49,7 @@ pub struct Failure {
     pub volumes: Vec<String>,
 }
 
-/// What one leadership knows of one schedule. Times are log time.
+/// The state of one schedule during one leader term. Times are log time.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     /// The `RunTick` whose outcome is awaited.
@@ -63,7 +67,7 @@ pub struct Scheduler {
     is_event_owed: bool,
 }
 
-/// What a step decides by.
+/// The inputs of one step.
 struct StepContext<'a> {
     state: &'a State,
     policy: &'a Policy,
@@ -112,7 +116,7 @@ impl Scheduler {
         }
     }
 
-    /// The last command was refused.
+    /// Records that the last command was rejected, and delays the next step.
     pub fn handle_rejection(&mut self, why: &str, clocks: Clocks) {
         self.next_step_ms = clocks.log.get() + RETRY_MS;
         self.fail(Failure { why: format!("{FAILURE_PREFIX}{why}"), volumes: Vec::new() });
@@ -162,7 +166,7 @@ impl Scheduler {
         history.save(state, policy)
     }
 
-    /// Goes on with run `number`. A tick that has become due since replaces it.
+    /// Continues run `number`. A tick that has become due since replaces it.
     fn resume(&mut self, view: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
         let StepContext { state, policy, ref history, clocks, .. } = *view;
         let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
@@ -202,7 +206,7 @@ impl Scheduler {
         }
     }
 
-    /// Begins the cut of the volumes that can be taken now, and notes why the others cannot.
+    /// Begins the barrier for the volumes that can be taken now, and notes why the others cannot.
     fn take_snapshots(
         &mut self,
         view: &StepContext<'_>,
@@ -238,7 +242,7 @@ impl Scheduler {
         None
     }
 
-    /// Old snapshots go only once the new one exists, unless they leave no room for it.
+    /// Old snapshots are deleted only once the new one exists, unless the volume is at its snapshot limit.
     fn delete_surplus(&self, view: &StepContext<'_>, volumes: &[&Volume]) -> Option<Body> {
         let StepContext { state, policy, ref history, clocks, .. } = *view;
         let is_full = |volume: &Volume| state.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
@@ -293,7 +297,7 @@ impl StepContext<'_> {
     }
 }
 
-/// Until the next snapshots of a schedule are due.
+/// Returns the time until the next snapshots of a schedule are due.
 pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
     let ledger = RunHistory::load(state, policy);
     let Ok(timetable) = Timetable::new(policy, ledger.origin_ms.unwrap_or_else(|| origin_now(clocks))) else {
@@ -307,7 +311,7 @@ pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
 /// The command that must precede the change of a schedule from `old` to `new`, so that its snapshots keep their levels.
 ///
 /// # Errors
-/// If the levels do not fit into the ledger. The change would then delete snapshots that no preview has named.
+/// If the levels do not fit into the run history. The change would then delete snapshots that no preview has named.
 pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks) -> Result<Option<Body>, String> {
     let mut ledger = RunHistory::load(state, old);
     if (old.every_minutes, &old.keep) != (new.every_minutes, &new.keep) {
@@ -336,7 +340,7 @@ fn handled_ms(policy: &Policy, ledger: &RunHistory) -> u64 {
     ledger.due_ms.max(if policy.calendar.is_some() { ledger.since_ms } else { policy.last.0 * MINUTE_MS })
 }
 
-/// A cut in such a pool would fail, and with it the snapshots of the volumes in other pools.
+/// A barrier in a pool with unavailable PGs would fail, and with it the snapshots of the volumes in other pools.
 fn pool_obstacle(state: &State, pool: PoolId) -> Option<SnapshotObstacle> {
     let pool = state.pool(pool).filter(|pool| state.usage_of(pool).unavailable > 0)?;
     let why = format!("pool {} has unavailable placement groups; start its servers", pool.name);

@@ -1,7 +1,7 @@
 //! When the ticks of a schedule are, and which retention level a tick has.
 //!
-//! Times are *schedule time*: milliseconds since the wall-clock moment at which log time was zero. It equals log time until the
-//! whole cluster is switched off. Log time stands still during such an outage, and schedule time does not.
+//! Times are *schedule time*: milliseconds since the wall-clock moment at which log time was zero. It equals log time
+//! until the whole cluster is switched off. Log time stands still during such an outage, and schedule time does not.
 
 use jiff::{Timestamp, tz::TimeZone};
 use pflex_proto::ids::LogTime;
@@ -10,7 +10,8 @@ use crate::state::model::{Calendar, Policy};
 
 /// Milliseconds of a minute.
 pub(super) const MINUTE_MS: u64 = 60_000;
-/// Intervals stay on log time until the wall clock is further ahead, so a clock correction or a quick restart moves no tick.
+/// Intervals stay on log time until the wall clock is further ahead, so a clock correction or a quick restart moves no
+/// tick.
 const TOLERANCE_MS: u64 = 30_000;
 /// Minutes of a day.
 const DAY: i64 = 24 * 60;
@@ -116,8 +117,8 @@ pub fn time_zone(name: &str) -> Result<TimeZone, String> {
         .ok_or_else(|| format!("time zone {name:.64?} is unknown; give an IANA name like Europe/Berlin or UTC"))
 }
 
-/// The level of a snapshot taken at tick `to` when the previous one was taken at tick `from`: the highest level whose period has
-/// begun in between. A snapshot that makes up for a missed daily one is therefore a daily one.
+/// The level of a snapshot taken at tick `to` when the previous one was taken at tick `from`: the highest level whose
+/// period has begun in between. A snapshot that makes up for a missed daily one is therefore a daily one.
 pub(super) fn level(keep: &[u32], from: i64, to: i64) -> usize {
     let periods = keep.iter().take(keep.len().saturating_sub(1)).scan(1_i64, |period, keep| {
         *period = period.saturating_mul(i64::from(*keep).max(1));
@@ -136,8 +137,8 @@ fn index_on_weekdays(calendar: &Calendar, every: i64, minute: i64) -> Option<i64
     (calendar.weekdays & today != 0).then_some(days_before * (DAY / every) + in_day)
 }
 
-/// The wall-clock times of a local minute. A skipped one is shifted by the length of the gap. A repeated one counts twice only for
-/// intervals of up to an hour, which would otherwise pause.
+/// The wall-clock times of a local minute. A skipped one is shifted by the length of the gap. A repeated one counts
+/// twice only for intervals of up to an hour, which would otherwise pause.
 fn instants(zone: &TimeZone, minute: i64, every: i64) -> impl Iterator<Item = i64> + use<> {
     let local = Timestamp::from_second((minute + FIRST_MONDAY) * 60).ok().map(|time| TimeZone::UTC.to_datetime(time));
     let first = local.and_then(|local| zone.to_ambiguous_timestamp(local).compatible().ok());

@@ -1,11 +1,11 @@
 //! The catalog: this server's durable copy of the cluster map, from which lost MDMs are rebuilt (S19).
 //!
-//! **Invariant:** a map that changes volumes, clients or the topology is in the catalog before any device sees it. Changes of
-//! liveness and of placement groups alone are not written, so that a failover never waits for this file.
+//! **Invariant:** a map that changes volumes, clients or the topology is in the catalog before any device sees it.
+//! Changes of liveness and of placement groups alone are not written, so that a failover never waits for this file.
 //!
-//! File `catalog` in the data directory: [`HEADER`], then records of a length (u32 LE), a CRC32C (u32 LE) and a message. The
-//! first message is a `pflex.v1.ClusterMap`, the others are `MapUpdate`s. Reading stops at the first damaged record, which
-//! leaves an older, consistent map.
+//! File `catalog` in the data directory: [`HEADER`], then records of a length (u32 LE), a CRC32C (u32 LE) and a
+//! message. The first message is a `pflex.v1.ClusterMap`, the others are `MapUpdate`s. Reading stops at the first
+//! damaged record, which leaves an older, consistent map.
 
 mod upload;
 
@@ -103,8 +103,8 @@ impl CatalogWriter {
 
     fn needs_write(&self, map: &ClusterMap) -> bool {
         let (generation, revision) = self.registered;
-        // During a recovery the map may still lack what only this file knows. Without a device in service, the data directory
-        // may be an empty mount point.
+        // During a recovery the map may still lack what only this file knows. Without a device in service, the data
+        // directory may be an empty mount point.
         let is_current = map.generation == generation && map.revision >= revision && !map.recovering;
         is_current
             && self.open.as_ref().is_none_or(|open| differs(map, &open.map))

@@ -76,7 +76,7 @@ impl Oracle {
         let lost =
             |block| (bad(device, block) || !self.faults_ended) && others.iter().all(|member| bad(member.device, block));
         if !(0..BLOCKS).any(lost) {
-            return Err(format!("S13: pg {pg}: {device} gives {chunk} up, and an in-sync copy has it"));
+            return Err(format!("S13: pg {pg}: {device} reports {chunk} as lost, but an in-sync replica has it"));
         }
         Ok(())
     }
@@ -149,7 +149,7 @@ impl Oracle {
             // S14: every write acknowledged before the FLUSH must be durable on all in-sync replicas.
             Outcome::Flushed { .. } => {
                 let Some(Action::Flush(_, covered)) = asked.map(|asked| &asked.action) else { return Ok(()) };
-                let config = nodes[&device].pgs[&pg].config().expect("it serves");
+                let config = nodes[&device].pgs[&pg].config().expect("a serving primary has a configuration");
                 let in_sync =
                     config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout));
                 for (member, (chunk, version)) in in_sync.flat_map(|member| covered.iter().map(move |of| (member, of)))
@@ -171,7 +171,7 @@ impl Oracle {
             // (unless that incarnation has ended), except for FUA writes (S14). Replicas that were moved and deleted
             // without this primary's knowledge do not count.
             Outcome::Written { version, .. } => {
-                let config = nodes[&device].pgs[&pg].config().expect("it serves");
+                let config = nodes[&device].pgs[&pg].config().expect("a serving primary has a configuration");
                 let durable = !config.writeback || asked.is_some_and(|asked| asked.fua);
                 for member in
                     config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout))
@@ -208,7 +208,7 @@ impl Oracle {
             for (pg, store) in &node.stores {
                 if !store.reserved.is_empty() || store.reserved_slots > 0 {
                     let (chunks, blocks) = (&store.reserved, store.reserved_slots);
-                    return Err(format!("S4: pg {pg} on {device} keeps space for nobody: {chunks:?}, {blocks} blocks"));
+                    return Err(format!("S4: pg {pg} on {device} leaks reservations: {chunks:?}, {blocks} blocks"));
                 }
             }
         }
@@ -219,7 +219,9 @@ impl Oracle {
     pub(super) fn check_no_partial_replicas(&self, node: &Node) -> Result<(), String> {
         let half = |store: &&super::store::PgStore| store.row && store.dropped > 0;
         match node.stores.iter().find(|(_, store)| half(store)) {
-            Some((pg, _)) => Err(format!("S19: pg {pg} on {}: half a copy has the row of a whole one", node.device)),
+            Some((pg, _)) => {
+                Err(format!("S19: pg {pg} on {}: a partly deleted replica has a configuration row", node.device))
+            }
             None => Ok(()),
         }
     }

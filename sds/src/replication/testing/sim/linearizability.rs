@@ -58,7 +58,7 @@ impl History {
     }
 
     pub(super) fn write_returned(&mut self, register: Register, value: u64, at: Moment) {
-        let zone = self.zones.entry(register).or_default().get_mut(&value).expect("called before");
+        let zone = self.zones.entry(register).or_default().get_mut(&value).expect("the write's call was recorded");
         zone.acked = true;
         zone.earliest_end = zone.earliest_end.min(at);
     }
@@ -117,7 +117,7 @@ impl History {
             if called < *gone {
                 return Ok(());
             }
-            return Err(format!("S14: {register:?}: {value} is back, and something after it was flushed"));
+            return Err(format!("S14: {register:?}: {value} reappeared although a later write was flushed"));
         }
         let values = self.zones.entry(register).or_default();
         if value == 0 {
@@ -133,7 +133,7 @@ impl History {
             });
         }
         let Some(zone) = values.get_mut(&value) else {
-            return Err(format!("{register:?}: read {value}, which nobody wrote"));
+            return Err(format!("{register:?}: read {value}, which was never written"));
         };
         zone.read = true;
         zone.earliest_end = zone.earliest_end.min(returned);
@@ -219,7 +219,7 @@ mod tests {
         assert!(twice.check().is_ok());
         twice.read(at(0), 1, 6, 7).expect("known value");
         assert!(twice.check().is_err(), "1 is back after 2");
-        assert!(History::default().read(at(0), 9, 1, 2).is_err(), "out of nowhere");
+        assert!(History::default().read(at(0), 9, 1, 2).is_err(), "a value that was never written");
     }
 
     #[test]

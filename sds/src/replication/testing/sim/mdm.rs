@@ -1,6 +1,6 @@
 //! A model of the MDM as one atomic service: configurations by compare-and-set, liveness, incarnations.
 //!
-//! It follows the real MDM's rules under the same names (`state::apply::pg`, `state::activation`, `state::moving`), but
+//! It follows the real MDM's rules (`state::apply::pg`, `state::pg_activation`, `state::rebuild::replica_moves`), but
 //! omits pools, maintenance, recovery and proof of death. A rule that differs here hides real bugs and reports false
 //! ones.
 
@@ -252,7 +252,7 @@ impl Mdm {
                 member.incarnation = life.now;
             }
         };
-        let placement = self.pgs.get_mut(&pg).expect("known group");
+        let placement = self.pgs.get_mut(&pg).expect("known PG");
         placement.holders.iter_mut().for_each(follow);
         let mut in_sync = placement.config.in_sync.clone();
         in_sync.iter_mut().for_each(follow);
@@ -268,7 +268,7 @@ impl Mdm {
         let targets = if primary.is_some() && is_there { placement.targets.clone() } else { placement.without_move() };
         self.open_epoch_on(pg, targets, in_sync, primary);
         // A holder that restarted and left still has all durable writes.
-        self.pgs.get_mut(&pg).expect("known group").holders.iter_mut().for_each(follow);
+        self.pgs.get_mut(&pg).expect("known PG").holders.iter_mut().for_each(follow);
         if lost {
             self.forgotten.push(pg);
         }
@@ -302,7 +302,7 @@ impl Mdm {
 
     fn note_memory_loss(&mut self, pg: PgId, restart: Option<Restart>) -> BTreeSet<DeviceId> {
         let restart = restart.filter(|life| self.complete(pg).iter().any(|member| life.is_of(member)));
-        let forgot = &mut self.pgs.get_mut(&pg).expect("known group").lost_memory;
+        let forgot = &mut self.pgs.get_mut(&pg).expect("known PG").lost_memory;
         if self.writeback && !self.injected.is(Bug::RestartStaysInSync) {
             forgot.extend(restart.map(|life| life.device));
         }
@@ -330,7 +330,7 @@ impl Mdm {
             return false;
         }
         if proposal.reason == ProposalReason::Activation {
-            self.pgs.get_mut(&pg).expect("known group").activate();
+            self.pgs.get_mut(&pg).expect("known PG").activate();
             self.cancel_move_to_down(pg);
             return true;
         }
@@ -347,7 +347,7 @@ impl Mdm {
         let arrived = targets != placement.targets;
         let swaps = takes_in && in_sync.len() >= config.in_sync.len();
         self.open_epoch_on(pg, targets, in_sync, Some(primary));
-        let placement = self.pgs.get_mut(&pg).expect("known group");
+        let placement = self.pgs.get_mut(&pg).expect("known PG");
         if swaps {
             // The in-sync set did not shrink and its primary is already serving, so activation is implied (S11).
             placement.activate();
@@ -377,7 +377,7 @@ impl Mdm {
 
     /// Removes a replica that lacks committed writes, also as a holder (S26). Returns `false` if it is the only one.
     fn exclude(&mut self, pg: PgId, device: DeviceId) -> bool {
-        let placement = self.pgs.get_mut(&pg).expect("known group");
+        let placement = self.pgs.get_mut(&pg).expect("known PG");
         let without = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| member.device != device).collect()
         };
@@ -395,7 +395,7 @@ impl Mdm {
         let primary = self.choose_primary(placement.config.primary, &goes_on, placement.config.epoch);
         let targets = if primary.is_some() { placement.targets.clone() } else { placement.without_move() };
         self.open_epoch_on(pg, targets, if goes_on.is_empty() { rest } else { goes_on }, primary);
-        let placement = self.pgs.get_mut(&pg).expect("known group");
+        let placement = self.pgs.get_mut(&pg).expect("known PG");
         placement.holders = without(&placement.holders);
         if placement.holders.iter().all(|holder| placement.config.in_sync.contains(holder)) {
             placement.activate();
@@ -421,7 +421,7 @@ impl Mdm {
         let chosen = *self.joiners(pg).first()?;
         let targets = self.pgs[&pg].targets.clone();
         self.open_epoch_on(pg, targets, vec![chosen], Some(chosen.device));
-        let placement = self.pgs.get_mut(&pg).expect("known group");
+        let placement = self.pgs.get_mut(&pg).expect("known PG");
         placement.activate();
         placement.config.forced = true;
         Some(chosen.device)
@@ -430,7 +430,7 @@ impl Mdm {
     /// Starts a PG's next epoch, unless the configuration is unchanged.
     fn open_epoch_on(&mut self, pg: PgId, targets: Targets, in_sync: Vec<Member>, primary: Option<DeviceId>) {
         let keeps_id = self.injected.is(Bug::KeepVolatility);
-        let placement = self.pgs.get_mut(&pg).expect("known group");
+        let placement = self.pgs.get_mut(&pg).expect("known PG");
         let Placement { config, lost_memory, .. } = placement;
         if placement.targets == targets && config.in_sync == in_sync && config.primary == primary {
             return;
@@ -500,7 +500,8 @@ impl Placement {
         self.prune_lost_memory();
     }
 
-    /// Prunes `forgot` (S14): a serving PG's members have the authoritative memory, and stale replicas are irrelevant.
+    /// Prunes `lost_memory` (S14): a serving PG's members have the authoritative memory, and stale replicas are
+    /// irrelevant.
     fn prune_lost_memory(&mut self) {
         let mut forgot = std::mem::take(&mut self.lost_memory);
         forgot.retain(|device| match self.config.in_sync.iter().any(|member| member.device == *device) {

@@ -75,7 +75,7 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
     let end = world.now + FAULT_PHASE;
     world.run(end, |_| false)?;
     faults::heal(&mut world);
-    settle(&mut world, "after the storm")?;
+    settle(&mut world, "after the fault phase")?;
     if world.mdm.writeback {
         world.flush_everything();
         settle(&mut world, "after the flush")?;
@@ -93,7 +93,7 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
     // Let the proposals from the fault phase take effect.
     let late = world.now + 3_000 * MS;
     world.run(late, |_| false)?;
-    settle(&mut world, "after what was late")?;
+    settle(&mut world, "after late proposals")?;
     faults::media_errors::corrupt_many(&mut world);
     world.oracle.faults_ended = true;
     world.read_everything();
@@ -103,7 +103,7 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
     faults::media_errors::scrub_everything(&mut world);
     let until = world.now + RECOVERY;
     if !world.run(until, |world| world.to_scrub.is_empty())? {
-        return Err(format!("not whole: {:?} are not scrubbed", world.to_scrub));
+        return Err(format!("not recovered: {:?} are not scrubbed", world.to_scrub));
     }
     let quiet = world.now + 1000 * MS;
     world.run(quiet, |_| false)?;
@@ -188,7 +188,7 @@ fn settle(world: &mut World, when: &str) -> Result<(), String> {
         stuck.push(format!("{:?} joiners {:?}: {copies:#?}", world.mdm.config(pg), world.mdm.joiners(pg)));
     }
     let pending: Vec<_> = world.clients.iter().map(|client| &client.pending).collect();
-    Err(format!("not whole {when}: requests {pending:#?}, groups {}", stuck.join("\n")))
+    Err(format!("not recovered {when}: requests {pending:#?}, PGs {}", stuck.join("\n")))
 }
 
 /// Runs one seed, optionally with an injected bug. Returns two counters, or the violation found.
@@ -239,7 +239,7 @@ fn replicas_move_and_no_seed_breaks_a_rule() {
 #[test]
 fn pgs_split_and_no_seed_breaks_a_rule() {
     let Totals { runs, counters: (_, doubled), is_default } = over_seeds(DEFAULT_RUNS / 2, run_with_pg_split);
-    assert!(!is_default || doubled > runs * 9 / 10, "{doubled} of {runs} runs");
+    assert!(!is_default || doubled > runs * 9 / 10, "{doubled} of {runs} runs split their PGs");
 }
 
 #[test]
@@ -262,13 +262,16 @@ fn after_a_forced_promotion_the_old_replicas_are_stale() {
     let Totals { runs, counters: (promoted, halves), is_default } =
         over_seeds(DEFAULT_RUNS / 3, run_with_a_forced_promotion);
     let enough = promoted > runs / 2 && halves > 0;
-    assert!(!is_default || enough, "{promoted} groups, {halves} chunks half copied in {runs} runs");
+    assert!(!is_default || enough, "{promoted} PGs promoted, {halves} chunks partly copied in {runs} runs");
 }
 
 #[test]
 fn a_rolled_back_replica_never_serves_as_primary() {
     let Totals { runs, counters: (older, excluded), is_default } = over_seeds(DEFAULT_RUNS / 3, run_with_disk_rollback);
-    assert!(!is_default || (older > runs && excluded > runs), "{older} copies went back, {excluded} were noticed");
+    assert!(
+        !is_default || (older > runs && excluded > runs),
+        "{older} replicas were rolled back, {excluded} were detected"
+    );
 }
 
 #[test]
@@ -289,13 +292,13 @@ fn runs_are_deterministic() {
 /// Asserts that one of `seeds` seeds from `first` exposes `bug`. `first` saves minutes for rarely exposed bugs.
 fn assert_detects(bug: Bug, first: u64, seeds: u64, run: Run) {
     // A run that merely hangs has not shown that data was in danger.
-    let unsafe_run = |seed| run(seed, Some(bug)).err().filter(|broken| !broken.starts_with("not whole"));
+    let unsafe_run = |seed| run(seed, Some(bug)).err().filter(|broken| !broken.starts_with("not recovered"));
     let found = (first..first + seeds).find_map(|seed| Some((seed, unsafe_run(seed)?)));
-    let (seed, broken) = found.unwrap_or_else(|| panic!("{bug:?} was not noticed in {seeds} seeds"));
-    println!("{bug:?} noticed by seed {seed}: {}", broken.lines().next().unwrap_or_default());
+    let (seed, broken) = found.unwrap_or_else(|| panic!("{bug:?} was not detected in {seeds} seeds"));
+    println!("{bug:?} detected by seed {seed}: {}", broken.lines().next().unwrap_or_default());
 }
 
-macro_rules! planted {
+macro_rules! injected_bug_tests {
     ($run:ident; $($name:ident: $bug:ident within $seeds:literal $(from $first:literal)?),* $(,)?) => {$(
         #[test]
         fn $name() {
@@ -304,76 +307,76 @@ macro_rules! planted {
     )*};
 }
 
-planted! { run;
+injected_bug_tests! { run;
     s1_skipped_reconciliation_is_noticed: SkipReconcile within 200,
     s2_an_old_incarnation_is_noticed: AcceptOldIncarnation within 200,
     s3_a_joiner_not_awaited_is_noticed: JoinerNotAwaited within 300,
     s4_a_gap_is_noticed: AcceptGap within 400,
     s4_an_early_acknowledgement_is_noticed: AckBeforeSecondary within 200,
-    s4_space_kept_for_nobody_is_noticed: KeepReservations within 200,
+    s4_a_leaked_reservation_is_noticed: KeepReservations within 200,
     s5_a_dirty_read_is_noticed: DirtyRead within 200,
     s5_a_read_without_lease_is_noticed: ReadWithoutLease within 200,
     s6_no_wait_for_leases_is_noticed: NoLeaseWait within 200,
-    s6_leases_handed_back_too_early_are_noticed: HandBackBeforeLeaving within 300,
-    s8_silence_taken_for_death_is_noticed: TimeoutIsProof within 1200 from 301,
+    s6_leases_handed_back_too_early_are_noticed: ReturnLeasesTooEarly within 300,
+    s8_a_timeout_taken_for_death_is_noticed: TimeoutIsProof within 1200 from 301,
     s7_a_forgotten_operation_is_noticed: ForgetOperations within 200,
     s7_an_undone_write_with_its_id_kept_is_noticed: KeepUndoneOperations within 300 from 640,
     s11_an_answer_before_activation_is_noticed: AnswerUnactivated within 400,
     s13_a_repair_with_another_version_is_noticed: RepairFromOtherVersion within 300,
-    s13_silence_taken_for_loss_is_noticed: TimeoutIsLoss within 300,
-    s13_a_mend_while_it_is_written_is_noticed: FixWithoutLock within 300,
+    s13_a_timeout_taken_for_data_loss_is_noticed: TimeoutIsLoss within 300,
+    s13_a_scrub_fix_without_the_chunk_lock_is_noticed: FixWithoutLock within 300,
     s13_a_repair_with_unverified_bytes_is_noticed: RepairUnverified within 200,
-    s25_a_mark_taken_over_too_early_is_noticed: MarkDuringResync within 300,
+    s25_a_watermark_adopted_too_early_is_noticed: WatermarkDuringResync within 300,
     s10_a_missing_unsynced_mark_is_noticed: SkipUnsyncedMark within 200,
-    s10_a_write_during_the_lists_is_noticed: ForgetDirtyDuringList within 300,
+    s10_a_write_missed_during_listing_is_noticed: ForgetDirtyDuringList within 300,
 }
 
-planted! { run_writeback;
-    s14_a_flush_of_memory_that_is_gone_is_noticed: FlushOfOtherMemory within 200,
-    s14_a_flush_of_one_copy_is_noticed: FlushHereAlone within 200,
-    s14_a_fua_write_answered_from_memory_is_noticed: AnswerFuaWhenHeld within 200,
-    s14_a_watermark_that_says_held_is_noticed: WatermarkOfMemory within 300,
-    s14_an_id_kept_without_memory_is_noticed: KeepVolatility within 200,
+injected_bug_tests! { run_writeback;
+    s14_a_flush_with_an_old_volatility_id_is_noticed: FlushWithOldVolatility within 200,
+    s14_a_flush_of_the_primary_alone_is_noticed: FlushPrimaryOnly within 200,
+    s14_a_fua_write_answered_from_memory_is_noticed: AckFuaFromMemory within 200,
+    s14_a_watermark_over_volatile_writes_is_noticed: WatermarkOfMemory within 300,
+    s14_a_volatility_id_kept_after_memory_loss_is_noticed: KeepVolatility within 200,
     s2_a_restart_that_stays_in_sync_in_writeback_is_noticed: RestartStaysInSync within 200,
     s4_an_early_acknowledgement_is_noticed_in_writeback: AckBeforeSecondary within 200,
     s3_a_joiner_not_awaited_is_noticed_in_writeback: JoinerNotAwaited within 300,
 }
 
-planted! { run_with_zeros;
+injected_bug_tests! { run_with_zeros;
     s13_zeros_that_may_be_undone_are_noticed: ZerosInFlight within 200,
     s13_zeros_without_a_lease_are_noticed: ZerosWithoutLease within 200,
 }
 
-planted! { run_with_moves;
-    an_old_copy_dropped_before_the_new_one_is_in_sync_is_noticed: DropLeaving within 100,
+injected_bug_tests! { run_with_moves;
+    a_replica_dropped_before_its_replacement_is_in_sync_is_noticed: DropLeaving within 100,
     s19_chunks_dropped_before_the_row_are_noticed: DropChunksFirst within 100,
-    half_a_copy_that_takes_part_is_noticed: UsePartlyDeleted within 300,
-    s25_a_copy_that_was_dropped_and_keeps_its_mark_is_noticed: KeepMarkOfDropped within 300,
+    a_partly_deleted_replica_in_service_is_noticed: UsePartlyDeleted within 300,
+    s25_a_deleted_replica_that_keeps_its_watermark_is_noticed: KeepWatermarkOfDeleted within 300,
 }
 
-planted! { run_with_pg_split;
-    s25_a_half_without_its_operations_is_noticed: SplitForgetsOperations within 300,
-    s25_a_half_without_its_order_is_noticed: SplitForgetsOrder within 300 from 240,
-    s25_a_half_without_its_grants_is_noticed: SplitForgetsGrants within 300,
-    s25_a_role_that_goes_on_while_its_chunks_go_is_noticed: SplitKeepsRole within 300,
+injected_bug_tests! { run_with_pg_split;
+    s25_a_child_pg_without_its_operations_is_noticed: SplitForgetsOperations within 300,
+    s25_a_child_pg_without_its_sequences_is_noticed: SplitForgetsOrder within 300 from 240,
+    s25_a_child_pg_without_its_lease_grants_is_noticed: SplitForgetsGrants within 300,
+    s25_a_role_kept_during_a_split_is_noticed: SplitKeepsRole within 300,
 }
 
-planted! { run_with_layers;
-    l8_a_read_that_looks_at_its_own_layer_alone_is_noticed: ReadByLayer within 300 from 60,
-    l9_copies_that_differ_by_too_much_are_noticed: NoDivergenceLimit within 300 from 260,
-    l11_a_copy_that_merges_by_a_tree_of_its_own_is_noticed: MergeUnknown within 300,
-    l11_a_copy_that_merges_before_the_map_is_in_force_is_noticed: MergeBeforeMap within 300 from 405,
-    l14_a_write_that_waited_and_has_no_room_is_noticed: SkipReservation within 200,
+injected_bug_tests! { run_with_layers;
+    l8_a_read_that_waits_only_for_its_own_layer_is_noticed: ReadByLayer within 300 from 60,
+    l9_replicas_that_differ_by_too_much_are_noticed: NoDivergenceLimit within 300 from 260,
+    l11_a_replica_that_merges_by_a_tree_of_its_own_is_noticed: MergeUnknown within 300,
+    l11_a_replica_that_merges_before_the_map_is_in_force_is_noticed: MergeBeforeMap within 300 from 405,
+    l14_a_queued_write_without_a_reservation_is_noticed: SkipReservation within 200,
 }
 
-planted! { run_with_a_forced_promotion;
-    s25_a_mark_of_before_a_forced_promotion_is_noticed: MarkOfOtherLineage within 200,
+injected_bug_tests! { run_with_a_forced_promotion;
+    s25_a_watermark_from_before_a_forced_promotion_is_noticed: IgnoreWatermarkVolatility within 200,
 }
 
-planted! { run_with_a_frozen_device;
-    s10_a_joiner_that_is_waited_for_is_noticed: KeepSilentJoiner within 30,
+injected_bug_tests! { run_with_a_frozen_device;
+    s10_an_unresponsive_joiner_that_is_kept_is_noticed: KeepUnresponsiveJoiner within 30,
 }
 
-planted! { run_with_disk_rollback;
+injected_bug_tests! { run_with_disk_rollback;
     s26_trust_in_older_files_is_noticed: TrustOldFiles within 50,
 }

@@ -1,4 +1,4 @@
-//! PG split (S25). The MDM splits all PGs once, under load. Each device follows (as in `worker::sorting`) when it
+//! PG split (S25). The MDM splits all PGs once, under load. Each device follows (as in `worker::pg_split`) when it
 //! receives the first configuration from a map with more PGs.
 //!
 //! The odd-numbered chunks of a PG move to the new PG.

@@ -1,5 +1,5 @@
 //! Replica moves, primary moves, device drains and stale replicas. Models the MDM's planning and the driver's garbage
-//! collection (`worker::departed`), which deletes a replica's configuration row first and then its chunks.
+//! collection (`worker::gc::stale_replicas`), which deletes a replica's configuration row first and then its chunks.
 //!
 //! Uses its own random generator, which simulations without moves do not have.
 
@@ -125,7 +125,7 @@ impl World {
         node.pgs.insert(pg, core);
     }
 
-    /// Delivers a configuration to a device (`worker::placement`, `worker::departed`).
+    /// Delivers a configuration to a device (`worker::pg::apply_configs`, `worker::gc::stale_replicas`).
     pub(super) fn configure(&mut self, device: DeviceId, pg: PgId, update: PgUpdate) -> Result<(), String> {
         let PgUpdate { config, joiners, replicas, leaving, trusted, is_split, trees } = update;
         self.deliver_trees(device, trees)?;
@@ -223,7 +223,7 @@ impl World {
         if let Some(plans) = &mut self.plans {
             plans.dropped += 1;
         }
-        if !self.planted.is(Bug::KeepMarkOfDropped) {
+        if !self.planted.is(Bug::KeepWatermarkOfDeleted) {
             self.step(device, pg, Event::ReplicaDeleted)?;
         }
         let delay = self.mdm_delay(device);
@@ -241,7 +241,7 @@ impl World {
                     let (assignment, stage) = (node.assignments.get(pg), node.stale_replicas.get(pg));
                     let core = node.pgs.get(pg).map(|core| core.status());
                     return Err(format!(
-                        "pg {pg}: {device} has no place for it and keeps {} chunks: {assignment:?}, {stage:?}, {core:?}",
+                        "pg {pg}: unassigned {device} keeps {} chunks: {assignment:?}, {stage:?}, {core:?}",
                         left.len()
                     ));
                 }

@@ -365,7 +365,7 @@ impl World {
         let copy = store.applied.chunks.get(&write.chunk);
         let has = copy.is_some_and(|copy| copy.is_allocated(write.layer, write.extent));
         if !has && (taken as usize) < blocks_of(write.extent).len() {
-            return Err(format!("L14: pg {pg} on {device}: {write:?} is ordered, and there is no room for it"));
+            return Err(format!("L14: pg {pg} on {device}: {write:?} is ordered without reserved space"));
         }
         Ok(())
     }

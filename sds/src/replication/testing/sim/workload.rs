@@ -152,7 +152,7 @@ impl World {
                 operation,
                 low_water: OperationId(0),
                 chunk,
-                head: self.head_of(0).expect("the first volume stays"),
+                head: self.head_of(0).expect("the first volume is never deleted"),
                 extent: Extent::block(0),
                 kind: WriteKind::Data(vec![1]),
                 merge: false,
@@ -300,7 +300,7 @@ impl World {
             // Compare with the replica's id, not the MDM's: a past epoch may still reply. The writes that it covers
             // were ordered no later than that epoch and are durable on all its members, so later losses do not affect
             // them.
-            return Err(format!("S14: pg {pg}: a flush of {named} succeeds, and that memory is gone"));
+            return Err(format!("S14: pg {pg}: a flush of {named} succeeded although its writes were lost"));
         }
         if !self.faulty || !self.rng.percent(3) {
             let delay = self.client_delay();
@@ -366,7 +366,7 @@ impl World {
             (Outcome::Refused(PgRejection::LostMemory { named, .. }), Action::Flush(..)) => {
                 if named == self.mdm.config(body.pg).volatility {
                     return Err(format!(
-                        "S14: pg {}: a flush of {named} is refused, and that memory is there",
+                        "S14: pg {}: a flush of {named} was refused although no write was lost",
                         body.pg
                     ));
                 }

@@ -228,7 +228,7 @@ impl World {
                 return Ok(false);
             }
             self.now = when;
-            let happening = self.events.remove(&id).expect("queued with it");
+            let happening = self.events.remove(&id).expect("a queued id has an event");
             self.dispatch(happening)?;
         }
         Ok(true)
@@ -382,7 +382,7 @@ impl World {
             && matches!(self.nodes[&device].pgs[&pg].status().role, RoleName::Opening { .. })
             && !self.mdm.writeback
         {
-            return Err(format!("L9: pg {pg}: another in-sync copy differs from {device}'s by more than {chunk} has"));
+            return Err(format!("L9: pg {pg}: a replica differs from {device}'s by more than the size of {chunk}"));
         }
         let quiet = matches!(event, Event::Tick { .. } | Event::Durable { .. });
         let told = (self.trace && !quiet).then(|| format!("{event:?}"));
@@ -501,7 +501,7 @@ impl World {
                 let store = node.stores.get_mut(&pg).expect("a replica has a store");
                 store.taken = blocks.unwrap_or(store.reserved_slots);
                 store.reserved_slots =
-                    store.reserved_slots.checked_sub(store.taken).ok_or("L14: more is released than promised")?;
+                    store.reserved_slots.checked_sub(store.taken).ok_or("L14: more released than reserved")?;
             }
             Effect::ReleaseReservations => {
                 let node = self.nodes.get_mut(&device).expect("known node");

@@ -19,7 +19,7 @@ pub(in crate::worker) const LAYERS_SINCE: u16 = 4;
 /// Maximum number of layers compared per chunk stack. 1,024 volumes could have more, but the message would be too long
 /// anyway.
 const MAX_LAYERS: usize = 16 << 10;
-/// Maximum number of runs in an image: 1 MiB of data, plus any runs of zeros and of absent blocks.
+/// Maximum number of runs in a delta: 1 MiB of data, plus any runs of zeros and of absent blocks.
 const MAX_RUNS: usize = 64 << 10;
 
 const ZEROS: u8 = 0;
@@ -187,7 +187,7 @@ impl Decoder<'_> {
                 ZEROS => RunContent::Zeros,
                 NOT_HERE => RunContent::Absent,
                 DATA => RunContent::Data(decoder.piece()?),
-                other => return Err(CodecError::BadTag { what: "fill of blocks", value: other.into() }),
+                other => return Err(CodecError::BadTag { what: "content of a block run", value: other.into() }),
             };
             Ok(BlockRun { layer, first_block, blocks, content })
         })?;

@@ -162,10 +162,10 @@ fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
         let decode = |bytes: &[u8], payload| decode(bytes, payload, &mut LastTrees::default());
         assert_eq!(decode(&bytes, payload.clone()), Ok(message.clone()));
         for cut in 0..bytes.len() {
-            assert!(decode(&bytes[..cut], payload.clone()).is_err(), "{message:?} cut to {cut}");
+            assert!(decode(&bytes[..cut], payload.clone()).is_err(), "{message:?} truncated to {cut}");
         }
         if !payload.is_empty() {
-            assert!(decode(&bytes, payload.slice(1..)).is_err(), "payload cut");
+            assert!(decode(&bytes, payload.slice(1..)).is_err(), "truncated payload");
         }
     }
 }

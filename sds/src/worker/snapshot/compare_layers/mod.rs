@@ -1,5 +1,5 @@
 //! Glue between replication core and store for layered chunk stacks: compares replicas by live layer and builds the
-//! images that they exchange (L10, L11). Trees without layers never use this module.
+//! deltas that they exchange (L10, L11). Trees without layers never use this module.
 //!
 //! A live layer is read in isolation, as if nothing were below it, so the result does not depend on what a replica has
 //! merged.
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// Maximum number of data blocks in one image: 1 MiB, as for a chunk without layers.
+/// Maximum number of data blocks in one delta: 1 MiB, as for a chunk without layers.
 const MAX_IMAGE_BLOCKS: u16 = BLOCKS_PER_CHUNK as u16;
 
 /// A run of blocks in one layer where another replica differs, and what the local layer holds there.
@@ -221,7 +221,7 @@ fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
     store.sums(stack, tree).into_iter().map(of).collect()
 }
 
-/// Converts an image into store changes, using the tree that the image was made with (L11): a block marked `Absent` is
+/// Converts a delta into store changes, using the tree that the delta was made with (L11): a block marked `Absent` is
 /// removed from every layer that counted as the named layer in that tree, whatever was merged since. Returns `None` for
 /// an invalid block range.
 pub(crate) fn image_to_changes(store: &Store, stack: ChunkId, image: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
@@ -250,7 +250,7 @@ pub(crate) fn image_to_changes(store: &Store, stack: ChunkId, image: ChunkDelta<
     Some(changes)
 }
 
-/// Awaits the reads and builds the runs of an image. Returns `None` if any read fails.
+/// Awaits the reads and builds the runs of a delta. Returns `None` if any read fails.
 async fn read_runs(parts: Vec<(DifferingRun, Option<Read>)>) -> Option<Vec<BlockRun<Payload>>> {
     let mut runs = Vec::with_capacity(parts.len());
     for (DifferingRun { layer, blocks, content: says }, read) in parts {

@@ -1,4 +1,4 @@
-//! Tests of images, scrubs and repairs of layered chunk stacks, on a real store.
+//! Tests of deltas, scrubs and repairs of layered chunk stacks, on a real store.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ impl TestReplica {
     async fn change(&mut self, effect: impl FnOnce(EffectTicket) -> Effect<Payload>) {
         let ticket = self.next_ticket();
         self.worker.execute(PG, effect(ticket));
-        assert!(!self.worker.pgs[&PG].failed, "it is taken");
+        assert!(!self.worker.pgs[&PG].failed, "the store accepts the change");
         while self.worker.store.stats().pending_changes > 0 {
             let durable = self.worker.store.durable().await;
             self.worker.on_durable(durable);
@@ -82,13 +82,13 @@ impl TestReplica {
         self.worker.pgs.events_mut().clear();
         self.worker.execute(PG, effect);
         while self.worker.pgs.events().is_empty() {
-            let fetched = self.fetched.recv().await.expect("it answers");
+            let fetched = self.fetched.recv().await.expect("the read completes");
             self.worker.disk_reader().on_completion(fetched);
         }
         self.worker.pgs.events_mut().pop_front().expect("just seen").1
     }
 
-    /// Returns the image that makes `other` equal to this replica.
+    /// Returns the delta that makes `other` equal to this replica.
     async fn image_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkDelta<Payload> {
         let theirs = checksums(&other.worker.store, stack(), Some(Arc::clone(tree)));
         let found = self.execute(Effect::ReadDelta { round: Round(1), chunk: stack(), theirs }).await;
@@ -132,7 +132,7 @@ async fn local(test: impl Future<Output = ()>) {
     tokio::task::LocalSet::new().run_until(test).await;
 }
 
-/// A resyncing replica receives its image in parts, in any order.
+/// A resyncing replica receives its delta in parts, in any order.
 #[tokio::test]
 async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
     local(async {
@@ -171,8 +171,8 @@ async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
         other.merge(&without).await;
         assert_eq!(other.worker.store.layers_of(stack()), [LayerId(0), head]);
         let image = primary.image_for(other, &without).await;
-        assert_eq!(image.runs, [], "by the tree that it merged by there is nothing to do");
-        // An image from a deposed primary that has the older tree.
+        assert_eq!(image.runs, [], "no difference under the newer tree");
+        // A delta from a deposed primary that has the older tree.
         let image = primary.image_for(other, &with).await;
         other.fix(image).await;
         assert_eq!(other.first_bytes(&without, head).await, [1, 2, 3, 0]);
@@ -282,7 +282,7 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
         let verify = || Effect::Verify { round, chunk, tree: Some(Arc::clone(&tree)) };
         let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
         (0..16).for_each(|unit| copy.device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
-        let Event::Verified { verified, .. } = copy.execute(verify()).await else { panic!("it was read") };
+        let Event::Verified { verified, .. } = copy.execute(verify()).await else { panic!("expected `Verified`") };
         assert!(!verified.bad.is_empty(), "some layer has that position of a unit");
         for LayerBlock { layer, block } in verified.bad {
             let (of, extent) = (LiveLayer { layer, tree: Some(Arc::clone(&tree)) }, Extent::block(block));
@@ -294,7 +294,7 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
             copy.change(repair(of.clone(), wrong)).await;
             copy.change(repair(of, data)).await;
         }
-        let Event::Verified { verified, .. } = copy.execute(verify()).await else { panic!("it was read") };
+        let Event::Verified { verified, .. } = copy.execute(verify()).await else { panic!("expected `Verified`") };
         assert_eq!(verified.bad, []);
         assert_eq!([copy.first_bytes(&tree, snapshot).await, copy.first_bytes(&tree, head).await], [[2; 4], [3; 4]]);
     })

@@ -7,8 +7,9 @@
 //! In a third scenario the volume has snapshots and clones ([`snapshots`]), and each replica merges layers at random
 //! times.
 //!
-//! Only sockets, the event loop and time are missing; `replication::sim` covers those, with a model of the store.
-//! `PFLEX_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in transit.
+//! Only sockets, the event loop and time are missing; `replication::testing::sim` covers those, with a model of the
+//! store. `PFLEX_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in
+//! transit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -200,7 +201,7 @@ impl Pair {
                 let status = |replica: &TestReplica| {
                     replica.worker.pgs.replicas().map(|slot| slot.core.status()).collect::<Vec<_>>()
                 };
-                panic!("epoch {}: the groups are not opened: {:?}", self.epoch, self.replicas.each_ref().map(status));
+                panic!("epoch {}: the PGs are not serving: {:?}", self.epoch, self.replicas.each_ref().map(status));
             }
             self.run_until_idle().await;
             if given != self.handed_over {
@@ -272,7 +273,7 @@ impl Pair {
         let mut body = Vec::new();
         let payload = wire::encode(&message, &mut self.trees[to], &mut body);
         let decoded = wire::decode(&body, payload, &mut self.trees[to]);
-        self.wires[to].push_back(decoded.expect("what is sent is understood"));
+        self.wires[to].push_back(decoded.expect("a sent message decodes"));
     }
 
     fn deliver(&mut self, to: usize) -> bool {
@@ -285,7 +286,10 @@ impl Pair {
     fn on_reply(&mut self, request: RequestId, outcome: &Outcome<Payload>) {
         let mut writes = self.history.values_mut().flatten();
         if let Some(covered) = self.flushes.remove(&request) {
-            assert!(matches!(outcome, Outcome::Flushed { .. }), "its memory is the present one: {outcome:?}");
+            assert!(
+                matches!(outcome, Outcome::Flushed { .. }),
+                "the FLUSH names the current volatility id: {outcome:?}"
+            );
             return writes.filter(|write| covered.contains(&write.request)).for_each(|write| write.must_survive = true);
         }
         if self.volumes.is_some()
@@ -293,8 +297,8 @@ impl Pair {
         {
             return self.history.values_mut().for_each(|writes| writes.retain(|write| write.request != request));
         }
-        assert!(matches!(outcome, Outcome::Written { .. }), "there is space for all of it: {outcome:?}");
-        let write = writes.find(|write| write.request == request).expect("it was asked for");
+        assert!(matches!(outcome, Outcome::Written { .. }), "every write has space: {outcome:?}");
+        let write = writes.find(|write| write.request == request).expect("the request is known");
         write.answered = true;
         write.must_survive |= !self.writeback || write.fua || self.fault == Some(InjectedFault::NoFlush);
     }
@@ -444,17 +448,17 @@ impl Pair {
                 let mut content = Vec::new();
                 for replica in &mut self.replicas {
                     let read = replica.worker.store.read_through(view, id, BlockRange::WHOLE).await;
-                    let read = read.expect("what is there can be read");
+                    let read = read.expect("stored data is readable");
                     content.push((read.version, read.data));
                 }
-                let (theirs, own) = (content.pop().expect("two copies"), content.pop().expect("two copies"));
+                let (theirs, own) = (content.pop().expect("two replicas"), content.pop().expect("two replicas"));
                 assert_eq!(own.0, theirs.0, "I4: chunk {index} has one version");
-                assert!(own.1 == theirs.1, "I4: chunk {index} is the same on both copies");
+                assert!(own.1 == theirs.1, "I4: chunk {index} is the same on both replicas");
                 tags.push(own.1.chunks_exact(BLOCK).map(tag).collect::<Vec<_>>());
             }
             if let Some(Volumes { tree, .. }) = &self.volumes {
                 let [own, theirs] = [0, 1].map(|at| self.replicas[at].worker.store.sums(id, tree));
-                assert_eq!(own, theirs, "L11: living layers of chunk {index}, whatever each copy merged");
+                assert_eq!(own, theirs, "L11: the live layers of chunk {index} match, however far each replica merged");
             }
             let writes = self.history.get_mut(&id).expect("a chunk of the test");
             let promised = writes.iter().rposition(|write| write.must_survive).map_or(0, |last| last + 1);
@@ -466,7 +470,7 @@ impl Pair {
                 views.iter().zip(&tags).all(|(view, tags)| layers.visible_tags(view, id.index) == *tags)
             });
             let Some(stands) = stands else {
-                panic!("I2: chunk {index} is not what its first {promised} writes made it, or some more");
+                panic!("I2: chunk {index} matches no prefix of at least {promised} of its writes");
             };
             // Non-durable writes that the power loss dropped never come back.
             writes.truncate(stands);
@@ -537,9 +541,9 @@ async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
     assert!(pair.history.values().flatten().all(|write| write.answered) && pair.flushes.is_empty(), "nothing hangs");
     assert!(
         pair.replicas.iter().all(|replica| replica.worker.store.stats().checkpoints > 0),
-        "the journals were carried over"
+        "the journals were checkpointed"
     );
-    assert!(kind != Scenario::Layers || pair.merged > 0, "no copy has merged anything");
+    assert!(kind != Scenario::Layers || pair.merged > 0, "no replica has merged anything");
 }
 
 fn run(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
@@ -574,6 +578,6 @@ fn lying_disks_and_altered_writes_are_detected() {
         (Scenario::Layers, InjectedFault::Altered),
     ] {
         let noticed = (1..=4).any(|seed| std::panic::catch_unwind(|| run(seed, kind, Some(fault))).is_err());
-        assert!(noticed, "{fault:?} goes unnoticed in a life of {kind:?}");
+        assert!(noticed, "{fault:?} is not detected in scenario {kind:?}");
     }
 }

@@ -54,7 +54,7 @@ impl Volumes {
         match random.random_range(0..3) {
             0 if self.all.len() < MAX_VOLUMES && !frozen => self.snapshot(which),
             1 if self.all.len() < MAX_VOLUMES && frozen => {
-                self.all.push(Volume { head: self.tree.add_layer(head).expect("there is room"), frozen: false });
+                self.all.push(Volume { head: self.tree.add_layer(head).expect("the tree is not full"), frozen: false });
             }
             // At least one writable volume must remain.
             2 if self.all.iter().any(|other| !other.frozen && other.head != head) => {
@@ -75,13 +75,13 @@ impl Volumes {
 
     fn snapshot(&mut self, of: usize) {
         let head = self.all[of].head;
-        self.all[of].head = self.tree.add_layer(head).expect("there is room");
+        self.all[of].head = self.tree.add_layer(head).expect("the tree is not full");
         self.all.push(Volume { head, frozen: true });
     }
 
     pub(super) fn random_head(&self, random: &mut ChaCha8Rng) -> LayerId {
         let writable: Vec<_> = self.all.iter().filter(|volume| !volume.frozen).collect();
-        writable.choose(random).expect("one that can be written stays").head
+        writable.choose(random).expect("a writable volume remains").head
     }
 
     pub(super) fn views(&self) -> Vec<View> {
@@ -119,7 +119,7 @@ impl Pair {
         }
     }
 
-    /// Gives the tree to both replicas at once; `replication::sim` tests replicas with different trees.
+    /// Gives the tree to both replicas at once; `replication::testing::sim` tests replicas with different trees.
     fn send_trees(&mut self) {
         for replica in &mut self.replicas {
             let told = self.volumes.as_ref().map(Volumes::trees_event);
@@ -148,7 +148,7 @@ impl Pair {
         volumes.settle();
         self.write_first_block(1).await;
         let volumes = self.volumes.as_mut().expect("seen above");
-        volumes.snapshot(volumes.all.iter().position(|volume| !volume.frozen).expect("one stays"));
+        volumes.snapshot(volumes.all.iter().position(|volume| !volume.frozen).expect("one volume remains"));
         volumes.all.pop();
         volumes.settle();
         self.write_first_block(2).await;
@@ -167,7 +167,7 @@ impl Pair {
         let Worker { store, pgs, .. } = &mut self.replicas[at].worker;
         let before = store.stats().pending_changes;
         let stays = |of: PgId, stack| pgs.get(&of).is_some_and(|replica| !replica.core.may_merge(stack));
-        store.merge_some(|_| Some(&volumes.tree), stays, None, CHUNKS as usize).expect("the disk is sound");
+        store.merge_some(|_| Some(&volumes.tree), stays, None, CHUNKS as usize).expect("the store is not poisoned");
         self.merged += store.stats().pending_changes - before;
     }
 }

@@ -20,7 +20,7 @@ use rand::{RngExt, seq::IteratorRandom};
 
 use super::{CheckResult, STEPS, SentFrame, World, mdm_leader::Volume, nodes::NODES};
 use crate::{
-    admission::{Authorization, ConnectionId, IoIntent, test_authority},
+    admission::{Authorization, ConnectionId, IoIntent, test_authorization},
     payload::Payload,
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
@@ -127,7 +127,7 @@ impl Clients {
             let is_it = |written: &Written| written.value == content[cell];
             let Some((first, last)) = all.iter().position(is_it).zip(all.iter().rposition(is_it)) else {
                 return Err(format!(
-                    "a cut has {} in block {cell} of volume {volume}, which had {all:?}",
+                    "a snapshot has {} in block {cell} of volume {volume}, which had {all:?}",
                     content[cell]
                 ));
             };
@@ -135,7 +135,9 @@ impl Clients {
             first_out = first_out.min(all.get(last + 1).map_or(u64::MAX, |out| out.acknowledged));
         }
         if first_out < last_in {
-            return Err(format!("a cut has a write issued at {last_in}, and lacks one acknowledged at {first_out}"));
+            return Err(format!(
+                "a snapshot has a write issued at {last_in}, but lacks one acknowledged at {first_out}"
+            ));
         }
         Ok(())
     }
@@ -149,7 +151,7 @@ impl Clients {
                 _ if had == closed[cell] => {}
                 Some(open) if open.writes && open.value == closed[cell] => open.has_run = true,
                 Some(_) | None => {
-                    return Err(format!("{had} in block {cell} of volume {volume} was acknowledged and is nowhere"));
+                    return Err(format!("{had} in block {cell} of volume {volume} was acknowledged and is lost"));
                 }
             }
             self.history(volume, cell).push(Written { value: new[cell], ..Written::default() });
@@ -262,7 +264,7 @@ impl World {
             let reads = nodes.map(|node| self.nodes.all[node].worker.store.read_through(&view, stack, block));
             let [one, other] = reads.map(|read| value_of(&read.now_or_never().unwrap().unwrap().data));
             if one != other {
-                return Err(format!("the copies of block {cell} of {volume:?} have {one} and {other}"));
+                return Err(format!("the replicas of block {cell} of {volume:?} have {one} and {other}"));
             }
             *value = one;
         }
@@ -320,7 +322,8 @@ fn admit(
     (id, low_water): (OperationId, OperationId),
     operation: &Operation,
 ) -> Option<()> {
-    let token = Token { sdc: SDC, volume: io.volume, expires: LogTime(u64::MAX), ..test_authority().token().clone() };
+    let token =
+        Token { sdc: SDC, volume: io.volume, expires: LogTime(u64::MAX), ..test_authorization().token().clone() };
     let (cluster, process, now) = (token.cluster, token.process, worker.env.auth_context());
     let authorization = Authorization::new(token, cluster, SDC, process, io.volume, now).ok()?;
     let (intent, kind) =

@@ -1,5 +1,4 @@
 //! A model of the MDM leader, which runs one command at a time. The real leader has its own simulator.
-//! servers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -167,7 +167,7 @@ impl World {
             self.nodes.advance_time(Duration::from_micros(500));
             self.advance().await?;
         }
-        Err(format!("it does not come to rest: {:?} {:?}", self.leader, self.clients))
+        Err(format!("the simulation does not settle: {:?} {:?}", self.leader, self.clients))
     }
 }
 
@@ -211,7 +211,7 @@ fn volumes_match_their_model_under_all_faults() {
         }
         let count = finished.iter().filter(|one| **one == what).count();
         println!("{what}: {count}");
-        assert!(count > 0, "no {what} came to an end");
+        assert!(count > 0, "no {what} finished");
     }
 }
 

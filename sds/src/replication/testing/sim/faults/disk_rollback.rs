@@ -42,7 +42,7 @@ pub(crate) fn run_with_disk_rollback(seed: u64, bug: Option<Bug>) -> Result<(u64
         let disk = world.disk(device);
         run_fault_phase(&mut world)?;
         faults::heal(&mut world);
-        settle(&mut world, "after the storm")?;
+        settle(&mut world, "after the fault phase")?;
         if world.mdm.writeback {
             world.flush_everything();
             settle(&mut world, "after the flush")?;
@@ -65,7 +65,7 @@ pub(crate) fn run_with_disk_rollback(seed: u64, bug: Option<Bug>) -> Result<(u64
         world.read_everything();
         let until = world.now + crate::replication::testing::sim::RECOVERY;
         world.run(until, |world| world.nodes.values().all(|node| node.up && world.mdm.is_registered(node.member())))?;
-        settle(&mut world, "after a disk went back")?;
+        settle(&mut world, "after a disk rollback")?;
         world.read_everything();
         settle(&mut world, "after reading everything")?;
         world.check_history()?;

@@ -56,7 +56,7 @@ pub(crate) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u
     let finished = world.finished_operations - before;
     world.run(end, |_| false)?;
     faults::heal(&mut world);
-    crate::replication::testing::sim::settle(&mut world, "after it went on")?;
+    crate::replication::testing::sim::settle(&mut world, "after the device resumed")?;
     world.check_history()?;
     Ok((finished, joins))
 }

@@ -123,7 +123,7 @@ impl Image {
             for (index, block) in (usize::from(*first_block)..).take(usize::from(*blocks)).enumerate() {
                 match content {
                     RunContent::Data(data) => put(*layer, block, Some(data[index])),
-                    RunContent::Zeros => panic!("zeros are values here"),
+                    RunContent::Zeros => panic!("the model stores zeros as values"),
                     RunContent::Absent => {
                         let same = |of: &&LayerId| *of == layer || tree.resolve(**of) == LayerResolution::Live(*layer);
                         present.iter().filter(same).for_each(|of| put(*of, block, None));
@@ -270,7 +270,7 @@ impl PgStore {
 
     /// Reads blocks of one live layer; `None` if any is absent or bad.
     pub(crate) fn read_layer(&self, chunk: ChunkId, of: &LiveLayer, extent: Extent) -> Option<Data> {
-        let tree = of.tree.as_ref().expect("a place with layers");
+        let tree = of.tree.as_ref().expect("a chunk stack with layers");
         let blocks = self.live_layers(chunk, tree).remove(&of.layer)?;
         let bad = self.bad_layers(chunk, tree);
         let read = |block: usize| {

@@ -244,7 +244,7 @@ impl PgStore {
 
     /// Reverts the store to an earlier disk image.
     pub(super) fn restore(&mut self, image: Image) {
-        debug_assert!(self.queue.is_empty(), "its power is off");
+        debug_assert!(self.queue.is_empty(), "the device is powered off");
         self.applied = image.clone();
         self.durable = image;
     }
@@ -336,7 +336,7 @@ impl PgStore {
     /// Changes a block's data so that its checksum is still valid.
     pub(super) fn falsify(&mut self, chunk: ChunkId, block: usize) {
         for image in [&mut self.applied, &mut self.durable] {
-            image.chunks.get_mut(&chunk).expect("it was seen").blocks[block] ^= 1 << 40 | 1;
+            image.chunks.get_mut(&chunk).expect("the chunk exists").blocks[block] ^= 1 << 40 | 1;
         }
     }
 
