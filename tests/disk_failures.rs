@@ -70,7 +70,7 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
     // Both servers return to PGs that no longer include them.
     let _others = [cluster.start_daemon("sds2"), cluster.start_daemon("sds3")];
     wait_for_json(&cluster, "sds list", |rows| {
-        rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true))
+        rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(|row| row["alive"] == true))
     });
     expect_static_data(&mut reader, STATIC_CHUNKS);
 }

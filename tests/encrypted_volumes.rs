@@ -158,7 +158,7 @@ fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
     key_file(&cluster, "client.key", "ba");
     let dry_run = rotate("payroll --dry-run");
     wait_for_json(&cluster, &dry_run, |rows| {
-        rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["key"] == "old"))
+        rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(|row| row["key"] == "old"))
     });
     let rotated = cluster.json(&rotate("payroll -o json"));
     let rotated: Vec<_> = rotated.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();

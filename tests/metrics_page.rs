@@ -54,4 +54,5 @@ fn names_and_units_are_well_formed() {
         assert!(series.insert(openmetrics::name(name, unit, instrument.kind)), "{name} is defined twice");
         assert!(instrument.kind != Kind::Histogram || unit != "1", "{name}: a histogram must measure time or size");
     }
+    assert!(!series.is_empty(), "no instrument was checked");
 }

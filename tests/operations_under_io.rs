@@ -169,7 +169,9 @@ fn five_mdms_survive_two_kills_and_report_them() {
         let status = cluster.json("cluster status");
         let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
         let row = |row: &serde_json::Value| (row["id"].as_u64().unwrap(), text(&row["role"]), text(&row["state"]));
-        status["members"].as_array().unwrap().iter().map(row).collect()
+        let members = status["members"].as_array().unwrap();
+        assert_eq!(members.len(), 5, "{status}");
+        members.iter().map(row).collect()
     };
     assert!(members().iter().all(|(_, _, state)| state == "up"));
     let leader = cluster.json("cluster status")["leader"].as_u64().unwrap();
@@ -265,7 +267,10 @@ fn a_flood_of_the_management_port_disturbs_neither_the_control_port_nor_io() {
             assert!(speaks_http2(control).expect("the control port answers"));
         }
         let rows = cluster.json("sds list -o json");
-        assert!(rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true)), "{rows}");
+        assert!(
+            rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["alive"] == true)),
+            "{rows}"
+        );
     });
     // The management port recovers after the flood.
     let deadline = Instant::now() + kit::io::TIMEOUT;

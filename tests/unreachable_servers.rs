@@ -130,6 +130,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
     });
     println!("the longest write of the other client: {longest:?}");
     let servers = cluster.json("sds list -o json");
+    assert_eq!(servers.as_array().map(Vec::len), Some(3), "{servers}");
     assert!(
         servers.as_array().expect("a list").iter().all(|sds| sds["alive"] == true),
         "no server is marked down: {servers}"

@@ -129,7 +129,11 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
 fn assert_uncompressed(store: &Path) {
     let names = fs::read_dir(store).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let options = fs::read_to_string(store.join(names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap()));
-    for table in options.unwrap().split("[CFOptions ").skip(1).filter(|table| !table.starts_with("\"default\"")) {
+    let options = options.unwrap();
+    let tables: Vec<_> =
+        options.split("[CFOptions ").skip(1).filter(|table| !table.starts_with("\"default\"")).collect();
+    assert!(!tables.is_empty(), "{} has no column family", store.display());
+    for table in tables {
         assert!(table.contains(" compression=kNoCompression"), "{} compresses", store.display());
     }
 }

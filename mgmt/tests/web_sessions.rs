@@ -156,7 +156,9 @@ async fn the_openapi_document_and_the_routes_are_the_same() {
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.len() > 30, "{}", paths.len());
     for (path, methods) in paths {
-        for method in methods.as_object().unwrap().keys() {
+        let methods = methods.as_object().unwrap();
+        assert!(!methods.is_empty(), "{path} has no method");
+        for method in methods.keys() {
             let json = [("cookie", alice.as_str()), ("content-type", "application/json")];
             let answer =
                 console.request(&method.to_uppercase(), path, &json, if method == "post" { "{}" } else { "" }).await;

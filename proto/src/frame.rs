@@ -372,6 +372,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_is_noticed() {
         let bytes = frame();
+        assert!(bytes.len() > HEADER_SIZE);
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);

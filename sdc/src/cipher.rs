@@ -123,7 +123,7 @@ mod tests {
         #![proptest_config(pflex_proto::testing::proptest_config())]
 
         #[test]
-        fn what_was_written_is_read_however_it_is_cut(first in 0_u64..1 << 40, sectors in 1_usize..9, cut in 0_usize..9) {
+        fn any_range_of_written_sectors_decrypts(first in 0_u64..1 << 40, sectors in 1_usize..9, cut in 0_usize..9) {
             let cipher = cipher(1);
             let plain: Vec<u8> = (0..sectors * SECTOR_BYTES).map(|at| (at / 7) as u8 | 1).collect();
             let offset = ByteOffset(first * u64::from(SECTOR));
@@ -144,6 +144,7 @@ mod tests {
         let read = cipher(1).decrypt(offset, stored);
         assert!(read.has_holes());
         let read: Vec<u8> = read.pieces().flatten().collect();
+        assert_eq!(read.len(), 1024 + (1 << 20));
         assert!(read[..512] == [7; 512] && read[512..].iter().all(|byte| *byte == 0));
         let wrong: Vec<u8> = cipher(2).decrypt(offset, sealed.into()).pieces().flatten().collect();
         assert_ne!(wrong, [7; 512]);

@@ -53,6 +53,7 @@ async fn peers_give_the_same_answers_but_for_those_that_are_listed() {
         ("qemu-nbd", [qemu, vec![text(&socket("qemu-nbd")), text(&file)]].concat()),
         ("nbdkit", [nbdkit, vec![text(&socket("nbdkit")), "memory".into(), SIZE.to_string()]].concat()),
     ];
+    assert!(!ours.is_empty(), "the script has no steps");
     let mut found = Vec::new();
     let mut compared = Vec::new();
     for (peer, arguments) in peers {

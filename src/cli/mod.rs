@@ -366,6 +366,7 @@ mod tests {
                 assert!(command.get_arguments().any(|arg| arg.get_id() == flag), "{path} {name}: no {flag}");
             }
         }
+        assert!(Cli::command().has_subcommands());
         check(&Cli::command(), "");
         for option in ["output", "timeout", "verbose"] {
             let options = Cli::command();

@@ -129,7 +129,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     let context = up.write_context();
     let console = match args.no_mgmt {
         true => None,
-        false => console::start(&up.layout, &up.marker, &mut up.children, &up.session).await,
+        false => console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
     };
     up.print(&status, context, console, options.output.unwrap_or(Format::Table))?;
     let lost =
@@ -146,7 +146,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
 struct Up {
     layout: Layout,
     plan: Plan,
-    marker: ClusterFile,
+    cluster_file: ClusterFile,
     /// The directory had no cluster when this run began.
     is_new: bool,
     /// The MDM quorum has answered, so the directory is kept on failure.
@@ -221,7 +221,7 @@ impl Up {
         Ok(Self {
             layout,
             plan,
-            marker: cluster_file,
+            cluster_file,
             is_new,
             has_quorum: false,
             to_start,
@@ -238,7 +238,7 @@ impl Up {
         self.forget_earlier_cluster();
         self.announce_start();
         self.launch(Kind::Mdm, |_, _| true)?;
-        let complete = self.marker.complete;
+        let complete = self.cluster_file.complete;
         // Start known servers and clients early: restarting MDMs query them about the cluster they have followed before
         // electing a leader.
         let known = |cluster_file: &ClusterFile, process: Process| complete && cluster_file.is_created(process);
@@ -257,7 +257,7 @@ impl Up {
             populate::create_domain(&session).await?;
         }
         // Also on a complete cluster: servers and clients that `up --sds` adds.
-        let new = |process: &Process| !complete || !self.marker.is_created(*process);
+        let new = |process: &Process| !complete || !self.cluster_file.is_created(*process);
         for process in self.to_start.iter().filter(|process| new(process)) {
             match process.kind {
                 Kind::Mdm | Kind::Mgmt => {}
@@ -304,8 +304,8 @@ impl Up {
                 let address = self.nbd_address();
                 self.waiter(deadline).until_open(address, populate::VOLUME).await?;
             }
-            self.marker.complete = true;
-            self.marker.save(self.layout.dir())?;
+            self.cluster_file.complete = true;
+            self.cluster_file.save(self.layout.dir())?;
         }
         Ok(status)
     }
@@ -316,7 +316,7 @@ impl Up {
         let existing = populate::existing_components(session).await?;
         for process in self.layout.processes(self.plan.counts) {
             let known = process.kind == Kind::Mdm || existing.contains(&process.name());
-            if known || !self.marker.is_created(process) || self.marker.is_removed(process) {
+            if known || !self.cluster_file.is_created(process) || self.cluster_file.is_removed(process) {
                 continue;
             }
             if self.to_start.contains(&process) {
@@ -324,24 +324,24 @@ impl Up {
                 self.children.forget(process);
                 self.to_start.retain(|other| *other != process);
             }
-            self.marker.set_removed(process);
+            self.cluster_file.set_removed(process);
             let Counts { sds, sdc, .. } = self.plan.counts;
             let count = if process.kind == Kind::Sds { sds } else { sdc } + 1;
             let another = format!("`pflex up --{} {count}` creates a new one", process.kind);
             eprintln!("{process} was removed from the cluster and is no longer started; {another}");
         }
-        self.marker.save(self.layout.dir())
+        self.cluster_file.save(self.layout.dir())
     }
 
     /// Creates the files of new daemons and the stores of new MDMs.
     fn create_files(&mut self) -> Result<(), Failure> {
-        self.marker.save(self.layout.dir())?;
+        self.cluster_file.save(self.layout.dir())?;
         for process in self.to_start.clone() {
             if !self.layout.config_file(process).exists() {
-                configs::write(&self.layout, &self.marker, process)?;
+                configs::write(&self.layout, &self.cluster_file, process)?;
             }
-            if process.kind == Kind::Mdm && !self.marker.is_created(process) {
-                let file = configs::mdm(&self.layout, &self.marker, process);
+            if process.kind == Kind::Mdm && !self.cluster_file.is_created(process) {
+                let file = configs::mdm(&self.layout, &self.cluster_file, process);
                 daemon::init_mdm(&process.to_string(), file)?;
                 self.record_created(process)?;
             }
@@ -351,15 +351,15 @@ impl Up {
 
     /// Records a process's store before its first run, so that a store missing later counts as lost.
     fn record_created(&mut self, process: Process) -> Result<(), Failure> {
-        self.marker.set_created(process);
-        self.marker.save(self.layout.dir())
+        self.cluster_file.set_created(process);
+        self.cluster_file.save(self.layout.dir())
     }
 
     /// Starts those processes of a kind that are `wanted`.
     fn launch(&mut self, kind: Kind, wanted: impl Fn(&ClusterFile, Process) -> bool) -> Result<(), Failure> {
         let of_kind = self.to_start.iter().filter(|process| process.kind == kind);
-        for process in of_kind.filter(|process| wanted(&self.marker, **process)) {
-            self.children.start(&self.layout, *process, self.marker.otlp.as_deref())?;
+        for process in of_kind.filter(|process| wanted(&self.cluster_file, **process)) {
+            self.children.start(&self.layout, *process, self.cluster_file.otlp.as_deref())?;
         }
         Ok(())
     }
@@ -400,8 +400,8 @@ impl Up {
     /// Drops the cached id and login of an earlier cluster on these ports, which this cluster would reject.
     fn forget_earlier_cluster(&self) {
         let mdm = self.layout.mdm_members(self.plan.counts.mdm);
-        mdm_address_cache::forget_others(self.marker.cluster_id, &mdm);
-        if !self.marker.complete {
+        mdm_address_cache::forget_others(self.cluster_file.cluster_id, &mdm);
+        if !self.cluster_file.complete {
             logins::forget_stale(&mdm);
         }
     }
@@ -450,8 +450,8 @@ impl Up {
             status.members.iter().map(|member| format!("mdm {} at {}", member.id, address(member.id))).collect();
         let counts = self.plan.counts;
         let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(populate::VOLUME));
-        let record = Record::new(self.marker.cluster_id)
-            .column("cluster_id", "CLUSTER", self.marker.cluster_id.to_string())
+        let record = Record::new(self.cluster_file.cluster_id)
+            .column("cluster_id", "CLUSTER", self.cluster_file.cluster_id.to_string())
             .column("dir", "DIRECTORY", self.layout.dir().display().to_string())
             .column("health", "HEALTH", &status.health)
             .column(
@@ -484,7 +484,7 @@ impl Up {
     /// The names of a kind's objects in the cluster.
     fn names(&self, kind: Kind) -> Vec<String> {
         let processes = self.layout.processes(self.plan.counts).into_iter();
-        let here = processes.filter(|process| process.kind == kind && !self.marker.is_removed(*process));
+        let here = processes.filter(|process| process.kind == kind && !self.cluster_file.is_removed(*process));
         here.map(Process::name).collect()
     }
 

@@ -211,7 +211,9 @@ fn the_copies_of_a_pool_change_under_io() {
                 row["copies"] == copies
             });
             let has_them = |row: &serde_json::Value| row["in_sync"].as_array().unwrap().len() == copies;
-            wait_for_json(&cluster, "pg list", |rows| rows.as_array().unwrap().iter().all(has_them));
+            wait_for_json(&cluster, "pg list", |rows| {
+                rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(has_them))
+            });
         }
     });
     let mut snapshot = attach(&cluster, "demo@a");

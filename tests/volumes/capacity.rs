@@ -45,7 +45,9 @@ fn capacity_figures_agree_with_the_model() {
     wait_for_json(&cluster, "status", |status| status["health"] != "ok");
     figures_agree(&cluster, &chains, false);
     cluster.expect(0, "settings set rebuild.delay_ms=1000");
-    wait_for_json(&cluster, "pool list", |pools| rows(pools).all(|pool| pool["pgs_degraded"] == 0));
+    wait_for_json(&cluster, "pool list", |pools| {
+        rows(pools).next().is_some() && rows(pools).all(|pool| pool["pgs_degraded"] == 0)
+    });
     figures_agree(&cluster, &chains, true);
 
     // The third replica stays on the devices for a minute, but does not count as used.

@@ -31,12 +31,13 @@ typedef struct pflex_volume pflex_volume;
 /* (major << 16 | minor) of the library that is loaded. */
 uint32_t pflex_abi_version(void);
 
-/* The text of the last failure in this thread, a failed event included. Never NULL; valid until the thread's next failure. */
+/* The text of the last failure in this thread, a failed event included. Never NULL; valid until the thread's next
+ * failure. */
 const char *pflex_last_error(void);
 
-/* Registers this process as the storage client (SDC) that the configuration file describes. A negative timeout waits for ever.
- * A process may have several clients, also of different clusters; each needs its own data directory.
- * Starts two threads that block all signals. If SIGPIPE has its default action, installs a handler that does nothing.
+/* Registers this process as the storage client (SDC) that the configuration file describes. A negative timeout waits
+ * for ever. A process may have several clients, also of different clusters; each needs its own data directory. Starts
+ * two threads that block all signals. If SIGPIPE has its default action, installs a handler that does nothing.
  *   -EINVAL     the configuration is wrong (or the errno of reading it)
  *   -EBUSY      another client, in this or another process, uses the data directory
  *   -EACCES     the cluster does not know this client, or refuses it
@@ -67,7 +68,8 @@ int pflex_get_info(pflex_volume *volume, struct pflex_info *info);
 #define PFLEX_FUA 1u     /* write, trim, zeroes: complete only when on disk, also in a writeback pool */
 #define PFLEX_NO_HOLE 2u /* zeroes: keep the space allocated */
 
-/* Blocking IO. Each returns 0 when the whole request is done. After a failed change the content of its range is undefined.
+/* Blocking IO. Each returns 0 when the whole request is done. After a failed change the content of its range is
+ * undefined.
  *   -EINVAL     beyond the end, misaligned, too long, or an unknown flag
  *   -EROFS      the mapping is read-only
  *   -EPERM      the cluster does not allow it
@@ -100,13 +102,13 @@ struct pflex_event {
     uint32_t reserved;
 };
 
-/* A flag of pflex_submit: more calls follow at once, so gather these requests into fewer system calls. They are sent by the next
- * call that waits or submits without this flag, or else after about 20 ms. */
+/* A flag of pflex_submit: more calls follow at once, so gather these requests into fewer system calls. They are sent by
+ * the next call that waits or submits without this flag, or else after about 20 ms. */
 #define PFLEX_SUBMIT_MORE 1u
 
-/* Starts requests, which run in any order, and returns how many it has started. It stops before one that is invalid or does not
- * fit; if that is the first, it returns its error. -EAGAIN: PFLEX_MAX_DEPTH requests or 256 MiB are outstanding, so
- * poll first. */
+/* Starts requests, which run in any order, and returns how many it has started. It stops before one that is invalid or
+ * does not fit; if that is the first, it returns its error. -EAGAIN: PFLEX_MAX_DEPTH requests or 256 MiB are
+ * outstanding, so poll first. */
 int pflex_submit(pflex_volume *volume, const struct pflex_request *requests, int count, uint32_t flags);
 
 /* Waits until min requests are complete or the timeout is over, stores up to max events, and returns their number.

@@ -241,7 +241,9 @@ mod tests {
     fn a_round_hits_at_most_one_server_and_one_other_process_unless_rough() {
         let servers = |round: &Round| round.faults.iter().filter(|hurt| matches!(hurt.target, Target::Sds(_))).count();
         for seed in 0..20 {
-            for round in Schedule::new(seed, 3, 2, false).take(100) {
+            let rounds: Vec<_> = Schedule::new(seed, 3, 2, false).take(100).collect();
+            assert_eq!(rounds.len(), 100, "seed {seed}");
+            for round in rounds {
                 assert!(servers(&round) <= 1 && round.faults.len() - servers(&round) <= 1, "seed {seed}: {round:?}");
                 let everybody = round.faults.iter().any(|hurt| hurt.target == Target::All);
                 assert!(!everybody || round.faults.len() == 1, "seed {seed}: {round:?}");
@@ -276,7 +278,10 @@ mod tests {
 
     #[test]
     fn each_fault_ends_after_it_began_and_the_timeline_is_in_order() {
-        for round in Schedule::new(3, 3, 2, true).take(200) {
+        let rounds: Vec<_> = Schedule::new(3, 3, 2, true).take(200).collect();
+        assert_eq!(rounds.len(), 200);
+        for round in rounds {
+            assert!(!round.faults.is_empty());
             let timeline = round.timeline();
             assert!(timeline.is_sorted());
             assert_eq!(timeline.len(), 2 * round.faults.len());

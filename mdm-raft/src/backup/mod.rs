@@ -98,6 +98,7 @@ mod tests {
     #[test]
     fn any_changed_byte_is_noticed() {
         let (bytes, _) = file();
+        assert!(!bytes.is_empty());
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 0x10;

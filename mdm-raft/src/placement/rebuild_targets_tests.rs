@@ -113,6 +113,7 @@ fn only_lost_replicas_move_and_each_gets_a_separate_fault_domain() {
 /// which leaves a choice.
 #[test]
 fn target_devices_stay_close_to_their_quota() {
+    let mut checked = 0;
     for seed in Seeds::new(120) {
         let Some(mut degraded) = DegradedPool::random(seed) else { continue };
         let domains: BTreeSet<FaultDomain> = degraded.alive.iter().map(|candidate| candidate.domain).collect();
@@ -128,12 +129,14 @@ fn target_devices_stay_close_to_their_quota() {
         if quotas.values().any(|quota| *quota == PG_COUNT) {
             continue;
         }
+        checked += quotas.len();
         for (device, quota) in quotas {
             let load = |shares: &BTreeMap<DeviceId, u32>| shares.get(&device).copied().unwrap_or(0);
             let most = quota.max(load(&before)) + quota / 10 + 2;
             assert!(load(&after) <= most, "seed {seed}: {device} has {} of a share of {quota}", load(&after));
         }
     }
+    assert!(checked > 0 || pflex_proto::testing::seed_from_env().is_some(), "every pool was skipped");
 }
 
 #[test]

@@ -110,6 +110,7 @@ fn random_clusters_keep_replicas_apart_and_shares_fair() {
         };
         assert_eq!(Some(&groups), place(PoolId(3), pg_count, copies, &devices).as_ref(), "seed {seed}: same again");
         let by_id: BTreeMap<_, _> = devices.iter().map(|c| (c.device, c)).collect();
+        assert!(!groups.is_empty(), "seed {seed}");
         for group in &groups {
             let domains: BTreeSet<_> = group.iter().map(|d| by_id[d].domain).collect();
             assert_eq!(domains.len(), copies, "seed {seed}: two replicas in one fault domain: {group:?}");
@@ -210,6 +211,7 @@ fn shares_follow_capacity_from_3_to_512_servers() {
 
 #[test]
 fn adding_and_removing_servers_moves_close_to_the_minimum() {
+    let mut checked = 0;
     for seed in Seeds::new(40) {
         let mut rng = rng(seed);
         let count = rng.random_range(4..=48_u32);
@@ -227,6 +229,7 @@ fn adding_and_removing_servers_moves_close_to_the_minimum() {
             "removed"
         };
         let Some(moves) = rebalance(&groups, copies, &devices) else { continue };
+        checked += 1;
         let why = format!("seed {seed}, {count} servers, {copies} copies, one {what}");
         let after = moved(&groups, &moves);
         assert_good(&after, copies, &devices, &why);
@@ -245,6 +248,7 @@ fn adding_and_removing_servers_moves_close_to_the_minimum() {
         let most = least * if crowded { 2.0 } else { 1.2 } + devices.len() as f64;
         assert!(moves.len() as f64 <= most, "{why}: {} moves, at least {least:.1}", moves.len());
     }
+    assert!(checked > 0 || pflex_proto::testing::seed_from_env().is_some(), "every pool was skipped");
 }
 
 #[test]

@@ -182,6 +182,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_is_seen() {
         let record = seal(b"k", &pb::LogId { term: 3, index: 9 });
+        assert!(record.len() > HEADER_BYTES);
         for bit in 0..record.len() * 8 {
             let mut bad = record.clone();
             bad[bit / 8] ^= 1 << (bit % 8);

@@ -136,10 +136,10 @@ impl Notifier {
 
     /// Returns the configured destinations, for display.
     pub(crate) async fn destinations(&self) -> Vec<String> {
-        let mut told = Vec::new();
-        told.extend(self.setting(NotificationChannel::Webhook).await);
-        told.extend(self.mail().await.map(|mail| mail.recipients()));
-        told
+        let mut destinations = Vec::new();
+        destinations.extend(self.setting(NotificationChannel::Webhook).await);
+        destinations.extend(self.mail().await.map(|mail| mail.recipients()));
+        destinations
     }
 
     /// Returns the webhook URL; empty if none is set.

@@ -120,6 +120,7 @@ impl Client {
 
     async fn read(&self, offset: u64, length: u64) -> Result<Vec<u8>, IoError> {
         let payload = self.volume.read(ByteRange::new(offset, length)).await?;
+        assert_eq!(payload.len() as u64, length, "a read returns exactly the requested length");
         Ok(payload.pieces().flat_map(|piece: Bytes| piece.to_vec()).collect())
     }
 }

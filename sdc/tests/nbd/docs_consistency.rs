@@ -53,5 +53,6 @@ fn the_documents_table_of_differences_is_the_tests_own() {
     let mut rows: Vec<_> = document.lines().filter(is_row).map(str::to_owned).collect();
     rows.sort_unstable();
     expected.sort_unstable();
+    assert!(!expected.is_empty(), "differences.in lists no differences");
     assert_eq!(rows, expected);
 }

@@ -61,6 +61,7 @@ async fn chunks_of_aligned_reads_have_multiples_of_512_bytes() {
     let server = Server::with_defaults().await;
     let mut client = sparse(&server, Form::Structured).await;
     let answer = client.ask(READ, 0, MIB - 777, 2 * MIB).await;
+    assert!(answer.chunks.len() >= 2, "the range has data and a hole");
     let last = answer.chunks.len() - 1;
     for (nth, chunk) in answer.chunks.iter().enumerate() {
         let (at, length) = match chunk {

@@ -293,6 +293,7 @@ mod tests {
         let newer = welcome().map(|reply| RegisterReply { cluster_generation: 9, ..reply });
         let (outcome, asked) = registering(None, vec![old, newer]).await;
         assert_eq!(outcome.unwrap().reply.cluster_generation, 9);
+        assert!(asked.len() >= 2, "the older MDM's reply is followed by another request");
         assert!(
             asked.iter().all(|request| request.cluster_generation == 5),
             "requests carry the newest generation seen"

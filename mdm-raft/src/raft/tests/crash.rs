@@ -267,6 +267,7 @@ async fn what_the_state_lost_is_replayed_from_the_log() {
         cluster.propose_domains(0..commands).await;
         let member = &mut cluster.0[0];
         member.kill().await;
+        let mut damaged = 0;
         for state in fs::read_dir(member.dir.path()).unwrap().map(Result::unwrap) {
             if state.file_name().to_string_lossy().starts_with("state-") {
                 // Damage only the newest WAL: RocksDB syncs a closed WAL before it flushes data that later ones depend
@@ -276,9 +277,11 @@ async fn what_the_state_lost_is_replayed_from_the_log() {
                     let mut bytes = fs::read(&path).unwrap();
                     power_loss::simulate_power_loss(&mut bytes, 0, &mut rng);
                     fs::write(path, bytes).unwrap();
+                    damaged += 1;
                 }
             }
         }
+        assert!(damaged > 0, "seed {seed}: the state has no write-ahead log");
         member.start().await;
         let lost = |name: &u64| !has_domain(member.group(), &format!("d{name}"));
         let lost: Vec<u64> = (0..commands).filter(lost).collect();

@@ -91,6 +91,7 @@ async fn a_failed_device_leaves_and_its_sds_stays() {
             !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.iter().all(|m| m.sds.get() != one.id))
         })
         .await;
+    assert!(!map.sds.is_empty());
     assert!(map.sds.values().all(|sds| sds.alive));
     cluster.stop().await;
 }

@@ -63,6 +63,7 @@ async fn an_sds_sees_changes_whoever_leads() {
     cluster.stop_leader().await;
     cluster.create_volume("v", GIB).await.unwrap();
     let map = one.wait_for_map(|map| map.volume_named("v").is_some()).await;
+    assert_eq!(map.pgs.len(), 8);
     assert!(map.pgs.values().all(|pg| pg.in_sync.len() == 2), "a leader change marks no server down");
     cluster.stop().await;
 }

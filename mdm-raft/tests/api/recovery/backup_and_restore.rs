@@ -166,7 +166,9 @@ async fn server_reports_override_the_backup_after_a_restore() {
     assert!(status(&client).await.awaited_sds.is_empty());
     end_recovery(&client, &[]).await.unwrap();
     assert_eq!(end_recovery(&client, &[]).await.unwrap_err().reason(), Some(Reason::Precondition), "it is over");
-    for pg in pgs(&client).await {
+    let restored_pgs = pgs(&client).await;
+    assert_eq!(restored_pgs.len(), 8);
+    for pg in restored_pgs {
         let in_sync: Vec<_> = pg.in_sync.iter().map(|member| member.device_id).collect();
         assert_eq!((pg.primary_device_id, in_sync), (1, vec![1]), "2 lacks what was acknowledged since: {pg:?}");
         assert!(pg.epoch > highest);

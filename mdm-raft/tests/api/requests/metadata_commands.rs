@@ -54,6 +54,7 @@ async fn followers_redirect_and_foreign_callers_are_rejected() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
     let apis: Vec<_> = cluster.members.lock().unwrap().iter().map(|member| member.api()).collect();
+    assert_eq!(apis.len(), 3);
     for (id, api) in (1_u64..).zip(&apis) {
         let mut admin = AdminClient::new(api.channel(&TlsContext::plaintext()));
         let listed = admin.list_domains(ListRequest::default()).await;

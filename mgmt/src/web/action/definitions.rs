@@ -310,7 +310,10 @@ mod tests {
         paths.sort_unstable();
         paths.dedup();
         assert_eq!(paths.len(), ACTIONS.len());
-        for action in ACTIONS.iter().filter(|action| matches!(action.location, FormLocation::Object(_))) {
+        let on_objects: Vec<_> =
+            ACTIONS.iter().filter(|action| matches!(action.location, FormLocation::Object(_))).collect();
+        assert!(!on_objects.is_empty(), "no action is on an object's page");
+        for action in on_objects {
             assert_eq!(action.fields[0].kind, FieldKind::Object, "{}", action.path);
         }
     }

@@ -62,7 +62,7 @@ impl Tone {
         match word {
             "ok" | "up" | "alive" | "in use" | "ACTIVE" | "leader" | "follower" | "done" | "resolved"
             | "in service" => Self::Good,
-            "running" | "maintenance" | "in maintenance" | "draining" | "acknowledged" => Self::Busy,
+            "running" | "maintenance" | "in maintenance" | "draining" | "being drained" | "acknowledged" => Self::Busy,
             "critical" | "DOWN" | "unreachable" | "unavailable" | "lost" | "out of service" => Self::Bad,
             "info" | "learner" | "none" | "" | "NEVER-SEEN" => Self::Quiet,
             _ => Self::Warning,

@@ -80,9 +80,9 @@ fn server(row: &SdsRow, sds: &Sds, fill: &DeviceUsage) -> Markup {
 fn device(device: &Device, percent: Option<u64>) -> Markup {
     let used = percent.map_or_else(String::new, |percent| format!("{percent} % used of "));
     let state = formatting::state(device_state(device));
-    let said = format!("device {}: {state}, {used}{}", device.id, formatting::size(device.capacity_bytes));
+    let description = format!("device {}: {state}, {used}{}", device.id, formatting::size(device.capacity_bytes));
     html! {
-        a class={ "device " (Tone::from_state(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(said) aria-label=(said) {
+        a class={ "device " (Tone::from_state(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(description) aria-label=(description) {
             (device.id)
             // Hidden from screen readers: the link's name has the same value.
             @if let Some(percent) = percent { svg aria-hidden="true" { rect width={ (percent) "%" } {} } }

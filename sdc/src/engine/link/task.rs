@@ -187,7 +187,7 @@ async fn park_while<T>(
                 for submission in std::mem::take(parked) {
                     if has_moved(&submission, greeting.device, routes) {
                         // Not `PrimaryMoved`: the request was never sent, so it cannot have executed.
-                        submission.complete(Err(AttemptError::Unreachable("its role has moved to another device".to_owned())));
+                        submission.complete(Err(AttemptError::Unreachable("it has moved".to_owned())));
                     } else {
                         parked.push_back(submission);
                     }

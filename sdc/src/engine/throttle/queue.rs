@@ -308,6 +308,7 @@ mod tests {
                     queue.enqueue(Lane(lane), cost_of(bytes), costs.len() - 1);
                 }
             }
+            prop_assert!(!passed.is_empty(), "the first request is always admitted");
             for (from, (began, _)) in passed.iter().enumerate() {
                 let (mut operations, mut bytes) = (0, 0);
                 for (at, cost) in &passed[from..] {

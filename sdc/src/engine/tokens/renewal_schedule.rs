@@ -173,7 +173,7 @@ mod tests {
                 schedule.record_issued(volume, now, RANDOM);
             }
         }
-        assert!(asked < 60, "{asked} requests in two minutes; without backoff there would be 1,200");
+        assert!((1..60).contains(&asked), "{asked} requests in two minutes; without backoff there would be 1,200");
         assert!(longest <= MAX_BACKOFF);
         // Once a token has lasted `HEALTHY_AFTER`, a refusal triggers an immediate renewal again.
         let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), HEALTHY_AFTER);

@@ -335,6 +335,7 @@ mod tests {
             for step in 0..25 {
                 subject.step(&mut random);
                 let mut viewers = VolumeAccumulator::all(&subject.tree, &subject.volumes);
+                assert!(!viewers.is_empty(), "the fixture always has a volume");
                 subject.stack().add_usage(&subject.tree, &mut viewers);
                 let allocated = subject.stack().allocated_blocks();
                 assert_eq!(viewers.iter().map(|viewer| viewer.space.allocated_blocks).sum::<u64>(), allocated);

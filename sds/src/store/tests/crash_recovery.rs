@@ -402,10 +402,12 @@ fn simulate(seed: u64, lie: Option<DurabilityBug>) -> [u64; 3] {
 
 pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    match pflex_proto::testing::seed_from_env() {
+    let range = match pflex_proto::testing::seed_from_env() {
         Some(seed) => seed..seed + 1,
         None => 0..number("STORE_SEEDS").unwrap_or(default),
-    }
+    };
+    assert!(!range.is_empty(), "there is no seed to run");
+    range
 }
 
 #[test]

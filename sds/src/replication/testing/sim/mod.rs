@@ -208,6 +208,7 @@ fn over_seeds(runs: u64, run: Run) -> Totals {
     let (first, asked) = (pflex_proto::testing::seed_from_env(), environment("PFLEX_SIM_RUNS"));
     let start = first.unwrap_or(1);
     let runs = asked.unwrap_or(if first.is_some() { 1 } else { runs });
+    assert!(runs > 0, "there is no seed to run");
     let mut counters = (0, 0);
     for seed in start..start + runs {
         match run(seed, None) {
