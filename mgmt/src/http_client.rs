@@ -68,7 +68,7 @@ pub(crate) fn parse_cas(pem: &[u8]) -> Vec<CaCertificate> {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, process::Command};
+    use std::{env, process::Command, thread};
 
     use super::*;
 
@@ -83,7 +83,8 @@ mod tests {
             return;
         }
         let mut again = Command::new(env::current_exe().unwrap());
-        again.args(["--exact", std::thread::current().name().unwrap()]).env("HTTP_PROXY", PROXY);
+        // The test harness names each test's thread after the test.
+        again.args(["--exact", thread::current().name().unwrap()]).env("HTTP_PROXY", PROXY);
         for name in ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY"] {
             again.env_remove(name);
         }

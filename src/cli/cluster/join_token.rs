@@ -178,11 +178,23 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
     Ok(())
 }
 
+/// Formats a join token's remaining lifetime for its JSON `state`. Scripts parse it, so seconds are the largest unit.
+fn format_seconds(ms: u64) -> String {
+    match ms {
+        0..1_000 => format!("{ms} ms"),
+        _ if ms.is_multiple_of(1_000) => format!("{} s", ms / 1_000),
+        _ => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
+    }
+}
+
 fn record(token: &JoinTokenRow) -> Record {
     let role = token.kind().as_str_name().trim_start_matches("COMPONENT_KIND_").to_lowercase();
     let state = match (token.used_by.as_str(), token.valid_ms) {
         ("", 0) => Value::labelled_state("over", "expired"),
-        ("", ms) => format!("good for {}", format_duration(Duration::from_millis(ms))).into(),
+        ("", ms) => Value::labelled_state(
+            &format!("good for {}", format_seconds(ms)),
+            &format!("good for {}", format_duration(Duration::from_millis(ms))),
+        ),
         (by, _) => format!("used by {by}").into(),
     };
     Record::new(token.id)

@@ -57,25 +57,35 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 struct Node {
     kind: &'static str,
     name: String,
-    /// A component's status as the API spells it; empty for other nodes.
-    status: String,
-    /// Free-form details, printed after the status.
+    /// The object's details in JSON, YAML and CSV. Scripts match this text, so its wording must not change.
     note: String,
+    /// The object's details in the tree printed for people.
+    label: String,
     children: Vec<Node>,
 }
 
 impl Node {
     fn new(kind: &'static str, name: impl Into<String>, note: impl Into<String>) -> Self {
-        Self { kind, name: name.into(), note: note.into(), ..Self::default() }
+        let note: String = note.into();
+        Self { kind, name: name.into(), label: note.clone(), note, children: Vec::new() }
     }
 
-    fn with_status(self, status: &str) -> Self {
-        Self { status: status.to_owned(), ..self }
+    fn with_label(self, label: impl Into<String>) -> Self {
+        Self { label: label.into(), ..self }
     }
 
-    /// Joins the given spelling of the status with the note.
-    fn note_after(&self, status: &str) -> String {
-        [status, self.note.as_str()].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+    fn component(kind: &'static str, row: &Component) -> Self {
+        let host = component_columns::describe_host(row);
+        let details = |status: &str, last_seen: &str| {
+            [status, host.as_str(), last_seen]
+                .into_iter()
+                .filter(|part| !part.is_empty())
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let note = details(&row.status, &row.heard_ms_ago.map_or_else(String::new, last_seen_note));
+        let label = details(state_label(&row.status), &component_columns::last_seen(row));
+        Self::new(kind, &row.name, note).with_label(label)
     }
 
     fn text(&self) -> String {
@@ -85,9 +95,8 @@ impl Node {
     }
 
     fn write(&self, text: &mut String, depth: usize) {
-        let note = self.note_after(state_label(&self.status));
-        let note = if note.is_empty() { note } else { format!("  {note}") };
-        let line = format!("{} {}{note}", self.kind, self.name);
+        let label = if self.label.is_empty() { String::new() } else { format!("  {}", self.label) };
+        let line = format!("{} {}{label}", self.kind, self.name);
         writeln!(text, "{:indent$}{}", "", escape::line(&line), indent = depth * 2)
             .expect("writing to a string does not fail");
         self.children.iter().for_each(|child| child.write(text, depth + 1));
@@ -97,9 +106,20 @@ impl Node {
         Value::Object(vec![
             ("kind", self.kind.into()),
             ("name", (&self.name).into()),
-            ("note", self.note_after(&self.status).into()),
+            ("note", (&self.note).into()),
             ("children", Value::List(self.children.iter().map(Self::value).collect())),
         ])
+    }
+}
+
+/// The age of a component's last heartbeat, in the fixed wording of the JSON `note`.
+fn last_seen_note(ms: u64) -> String {
+    match ms / 1_000 {
+        0 => "now".to_owned(),
+        seconds @ 1..120 => format!("{seconds} s ago"),
+        seconds @ 120..7_200 => format!("{} min ago", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h ago", seconds / 3_600),
+        seconds => format!("{} d ago", seconds / 86_400),
     }
 }
 
@@ -117,19 +137,15 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
     let id = pflex_proto::ids::ClusterId::from_slice(&registry.cluster_id).map(|id| id.to_string()).unwrap_or_default();
     let mut root = Node::new("cluster", id, format!("revision {}", registry.revision));
     let of_kind = |kind: ComponentKind| registry.components.iter().filter(move |row| row.kind() == kind);
-    let component = |kind: &'static str, row: &Component| {
-        let note = [component_columns::describe_host(row), component_columns::last_seen(row)];
-        Node::new(kind, &row.name, note.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", "))
-            .with_status(&row.status)
-    };
-    root.children.extend(of_kind(ComponentKind::Mdm).map(|row| component("mdm", row)));
-    root.children.extend(of_kind(ComponentKind::Mgmt).map(|row| component("mgmt", row)));
+    root.children.extend(of_kind(ComponentKind::Mdm).map(|row| Node::component("mdm", row)));
+    root.children.extend(of_kind(ComponentKind::Mgmt).map(|row| Node::component("mgmt", row)));
     for domain in domains {
         let mut node = Node::new("domain", &domain.name, "");
         for row in pools.iter().filter(|row| row.pool.as_ref().is_some_and(|pool| pool.domain_id == domain.id)) {
             let Some(pool) = &row.pool else { continue };
-            let note = format!("{} copies, {} PGs, {}", pool.copies, pool.pg_count, format_size(row.capacity_bytes));
-            let mut pool_node = Node::new("pool", &pool.name, note);
+            let capacity = format_size(row.capacity_bytes);
+            let details = |unit: &str| format!("{} copies, {} {unit}, {capacity}", pool.copies, pool.pg_count);
+            let mut pool_node = Node::new("pool", &pool.name, details("groups")).with_label(details("PGs"));
             let inside: Vec<_> =
                 volumes.iter().filter(|volume| volume.pool_id == pool.id && volume.snapshot_of == 0).collect();
             for volume in inside.iter().take(MAX_LISTED_VOLUMES) {
@@ -157,15 +173,16 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
         for row in &servers {
             let Some(sds) = row.sds.as_ref().filter(|sds| sds.domain_id == domain.id) else { continue };
             let mut server = row.component.as_ref().map_or_else(
-                || Node::new("sds", &sds.name, "").with_status(&row.status),
-                |found| component("sds", found),
+                || Node::new("sds", &sds.name, &row.status).with_label(state_label(&row.status)),
+                |found| Node::component("sds", found),
             );
             server.children.extend(row.devices.iter().map(|device| {
-                let state = if device.alive { "" } else { ", down" };
+                let (state, label) = if device.alive { ("", "") } else { (", out of service", ", down") };
                 let pool = pools.iter().filter_map(|row| row.pool.as_ref()).find(|pool| pool.id == device.pool_id);
                 let pool = pool.map_or_else(|| "no pool".to_owned(), |pool| format!("pool {}", pool.name));
-                let note = format!("{}, {}, {pool}{state}", device.path, format_size(device.capacity_bytes));
-                Node::new("device", device.id.to_string(), note)
+                let details = format!("{}, {}, {pool}", device.path, format_size(device.capacity_bytes));
+                Node::new("device", device.id.to_string(), format!("{details}{state}"))
+                    .with_label(format!("{details}{label}"))
             }));
             match by_set.iter_mut().find(|(id, _)| *id == sds.fault_set_id) {
                 Some((_, set)) => set.children.push(server),
@@ -176,7 +193,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
         node.children.extend(alone);
         root.children.push(node);
     }
-    root.children.extend(of_kind(ComponentKind::Sdc).map(|row| component("sdc", row)));
+    root.children.extend(of_kind(ComponentKind::Sdc).map(|row| Node::component("sdc", row)));
     Ok(root)
 }
 
@@ -187,10 +204,16 @@ mod tests {
     #[test]
     fn a_tree_is_indented_and_the_same_as_data() {
         let mut root = Node::new("domain", "d", "");
-        root.children.push(Node::new("sds", "s1", "now").with_status("ACTIVE"));
+        let row = Component {
+            name: "s1".into(),
+            status: "ACTIVE".into(),
+            heard_ms_ago: Some(120_000),
+            ..Component::default()
+        };
+        root.children.push(Node::component("sds", &row));
         let Value::Object(server) = root.children[0].value() else { panic!() };
-        assert_eq!(server[2], ("note", "ACTIVE, now".into()));
-        assert_eq!(root.text(), "domain d\n  sds s1  active, now\n");
+        assert_eq!(server[2], ("note", "ACTIVE, 2 min ago".into()));
+        assert_eq!(root.text(), "domain d\n  sds s1  active, 2m ago\n");
         let Value::Object(fields) = root.value() else { panic!() };
         assert_eq!(fields.iter().map(|(key, _)| *key).collect::<Vec<_>>(), ["kind", "name", "note", "children"]);
     }

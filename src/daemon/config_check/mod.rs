@@ -99,6 +99,7 @@ mod tests {
             (Role::Sdc, "data_plane = \"half\"", "4 `data_plane`", "integrity"),
             (Role::Sdc, "control = \"[::1]:1\"\nnbd = \"[::1]:1\"", "5 `nbd`", "its own port"),
             (Role::Sds, "[device]\npath = \"/a\"", "4 `device`", "double brackets"),
+            (Role::Sds, "device = [1]", "4 `device[0]`", "a section with keys of its own"),
             (Role::Sds, "[[device]]\npath = \"/a\"\n[[device]]\nsparse = true", "6 `device[1]`", "`path` is missing"),
             (Role::Sds, "[[device]]\npath = \"/a\"\n[[device]]\npath = \"/a\"", "7 `device[1].path`", "twice"),
             (Role::Sds, "[[device]]\npath = \"/a\"\nsize_bytes = 16", "6 `device[0].size_bytes`", "at least"),
